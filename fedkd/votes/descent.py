@@ -80,10 +80,21 @@ def clipping_bias(logits: Float64Array) -> Float64Array:
     return np.asarray(np.log(squared_norms.clip(RESIDUAL_NORM**2)) / 2)
 
 
-def solve_ridge(features: Float64Array, products: Float64Array, ridge: float) -> Float64Array:
-    """Regress targets on ``features``, given their ``products``, shape (rank, num_targets)."""
-    gram = features.T @ features + ridge * np.eye(features.shape[1])
-    return np.asarray(np.linalg.solve(gram, products), np.float64)
+class Regression(NamedTuple):
+    """Ridge regressions on some ``features``, shape (num_queries, rank), and their ``gram``."""
+
+    features: Float64Array
+    gram: Float64Array
+
+    @classmethod
+    def on(cls, features: Float64Array) -> Regression:
+        """Compute the Gram matrix, which is most of the work and serves several regressions."""
+        return cls(features, features.T @ features)
+
+    def solve(self, products: Float64Array, ridge: float) -> Float64Array:
+        """Regress targets, given their ``products`` with the features, (rank, num_targets)."""
+        damped = self.gram + ridge * np.eye(len(self.gram))
+        return np.asarray(np.linalg.solve(damped, products), np.float64)
 
 
 class _Votes(NamedTuple):
@@ -164,23 +175,30 @@ class Descent:
         models = [*(votes.coefficients for votes in self._history), self.coefficients]
         return np.asarray(np.mean(models[-max(count, 1) :], axis=0))
 
-    def change_features(self, old: Float64Array, new: Float64Array) -> Descent:
+    def change_features(self, old: Regression, new: Regression) -> Descent:
         """Express the model, its momentum and the earlier votes in other features.
 
-        Both maps are ridge regressions between the same queries' ``old`` and ``new`` features, each
-        of shape (num_queries, rank). The ranks may differ.
+        Both maps are ridge regressions between the same queries' ``old`` and ``new`` features,
+        whose ranks may differ. They are applied to all arrays at once, and never formed.
         """
-        products = new.T @ old
-        forward = solve_ridge(new, products, _TRANSFER_RIDGE)
-        moved = replace(self, coefficients=forward @ self.coefficients)
+
+        def convert(columns: Float64Array) -> Float64Array:
+            return np.asarray(np.linalg.multi_dot([new.features.T, old.features, columns]))
+
+        def forward(*models: Float64Array) -> list[Float64Array]:
+            return np.hsplit(new.solve(convert(np.hstack(models)), _TRANSFER_RIDGE), len(models))
+
         if not self._history:
-            return moved
-        backward = solve_ridge(old, products.T, _TRANSFER_RIDGE)
+            return replace(self, coefficients=forward(self.coefficients)[0])
+        earlier = (votes.coefficients for votes in self._history)
+        coefficients, velocity, *models = forward(self.coefficients, self._velocity, *earlier)
+        stacked = np.hstack([votes.gradient for votes in self._history])
+        gradients = np.hsplit(convert(old.solve(stacked, _TRANSFER_RIDGE)), len(models))
         history = tuple(
-            v._replace(coefficients=forward @ v.coefficients, gradient=backward.T @ v.gradient)
-            for v in self._history
+            votes._replace(coefficients=model, gradient=gradient)
+            for votes, model, gradient in zip(self._history, models, gradients, strict=True)
         )
-        return replace(moved, _velocity=forward @ self._velocity, _history=history)
+        return replace(self, coefficients=coefficients, _velocity=velocity, _history=history)
 
     def _calibrated(self) -> Descent:
         """Fit the model's scale and intercepts to the latest votes, at no cost in privacy.

@@ -48,13 +48,15 @@ def to_integers(values: Float64Array, bits: int, limit: float) -> Float64Array:
     return np.asarray(np.rint(clipped, out=clipped))
 
 
-def decay(values: Float64Array) -> Float64Array:
-    """Look up exp(-x) for finite x ≥ 0 of any shape, as multiples of 2⁻³⁰ from 0 to 1.
+def decay(values: Float64Array, rate: float = 1.0) -> Float64Array:
+    """Look up exp(-``rate`` · x) for finite x ≥ 0 of any shape, as multiples of 2⁻³⁰ from 0 to 1.
 
     ``np.exp`` promises no particular rounding, so its vector and scalar code might differ.
     """
-    steps = np.clip(values * _STEPS_PER_NAT + 0.5, 0, len(_DECAY) - 1)
-    return np.asarray(_DECAY[steps.astype(np.intp)])
+    steps = values * (rate * _STEPS_PER_NAT)
+    steps += 0.5
+    np.clip(steps, 0, len(_DECAY) - 1, out=steps)
+    return np.asarray(_DECAY.take(steps.astype(np.intp), out=steps, mode="clip"))
 
 
 def clip_rows(rows: Float64Array, max_norm: float) -> Float64Array:

@@ -10,7 +10,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Float64Array, FloatArray, softmax
 from fedkd.generators.base import evenly_spaced
-from fedkd.votes.descent import Descent, clipping_bias, solve_ridge
+from fedkd.votes.descent import Descent, Regression, clipping_bias
 
 if TYPE_CHECKING:
     from fedkd.votes.query_weights import QueryWeights
@@ -25,10 +25,10 @@ _START_RIDGE = 0.1
 
 
 class Kernel(NamedTuple):
-    """The records' ``weights``, and the ``features`` of evenly spaced queries, (count, rank)."""
+    """The records' ``weights``, and the ``regression`` on evenly spaced queries' features."""
 
     weights: QueryWeights
-    features: Float64Array
+    regression: Regression
 
     @classmethod
     def fit(
@@ -38,12 +38,17 @@ class Kernel(NamedTuple):
         from fedkd.votes.query_weights import query_weights  # noqa: PLC0415  # imports PyTorch
 
         weights = query_weights(queries, size, ridge=ridge, column_weights=column_weights)
-        return cls(weights, np.vstack(list(weights.features(cls.thin(queries)))))
+        return cls(weights, Regression.on(np.vstack(list(weights.features(cls.thin(queries))))))
 
     @staticmethod
     def thin(rows: Any) -> Any:
         """Select those of the queries, or of their labels, that have :attr:`features`."""
         return rows[evenly_spaced(len(rows), MAX_FITTED_QUERIES)]
+
+    @property
+    def features(self) -> Float64Array:
+        """The features of the evenly spaced queries, shape (count, rank)."""
+        return self.regression.features
 
     @property
     def calibrating(self) -> Float64Array:
@@ -65,17 +70,19 @@ class Kernel(NamedTuple):
         logits = weight * np.log(self.thin(probs).clip(MIN_PROBABILITY)) + (1 - weight) * log_prior
         logits -= clipping_bias(log_prior)
         logits -= logits.mean(axis=1, keepdims=True)
-        return solve_ridge(self.features, self.features.T @ logits, _START_RIDGE)
+        return self.regression.solve(self.features.T @ logits, _START_RIDGE)
 
     def take_over(self, descent: Descent, old: Kernel) -> Descent:
         """Move a descent to this kernel from the ``old`` one, which has the same queries."""
-        moved = descent.change_features(old.features, self.features)
+        moved = descent.change_features(old.regression, self.regression)
         return replace(moved, features=self.calibrating)
 
     def soft_labels(self, queries: Any, descent: Descent, trust: float) -> Float32Array:
         """Label all queries, shape (num_queries, num_classes), given the votes' ``reliability``."""
         coefficients = descent.average()
-        logits = np.vstack([block @ coefficients for block in self.weights.features(queries)])
+        is_thinned = len(self.features) < len(queries)
+        blocks = self.weights.features(queries) if is_thinned else [self.features]
+        logits = np.vstack([block @ coefficients for block in blocks])
         logits = trust * (logits + clipping_bias(logits)) + (1 - trust) * descent.log_prior
         return softmax(logits).astype(np.float32)
 

@@ -11,12 +11,14 @@ import math
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator
-from functools import lru_cache
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, softmax
+from fedkd._utils.arrays import Float32Array, Float64Array, softmax
+from fedkd.cache.keys import digest
+from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import row_blocks
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
@@ -52,7 +54,8 @@ RELEVANCE_FLOOR = 0.1
 RELEVANCE_NOISE = 150.0
 RELEVANCE_POWER = 0.35
 MAX_RELEVANCE_QUERIES = 1000
-MAX_FITTED_QUERIES = 4000  # Each client fits the map in each round, so more are thinned out.
+MAX_FITTED_QUERIES = 4000  # Each client fits the map, so more are thinned out.
+MAX_CACHED_VALUES = 2**21  # about four maps of a table, for seeds that overlap
 # The ranges of the integers in `KernelWeights`, on which the exactness of its products rests.
 _MAX_DIM = 2**17
 _BITS = 12
@@ -81,9 +84,17 @@ class QueryWeights(ABC):
         Each row is bitwise independent of the other samples, and of its own position.
         """
 
+    @abstractmethod
     def features(self, samples: Any) -> Iterator[Float64Array]:
-        """Yield the clipped weights in the :attr:`basis`, shape (≤ ``BLOCK_SIZE``, rank)."""
-        return (clip_rows(block, 1) @ self.basis / UNIT for block in self.blocks(samples))
+        """Yield the clipped weights in the :attr:`basis`, shape (≤ ``BLOCK_SIZE``, rank).
+
+        These are for the server and its public queries only, since their rounding is not exact.
+        """
+
+    @property
+    def num_values(self) -> int:
+        """Roughly how many numbers the map keeps in memory."""
+        return self.basis.size
 
 
 def query_weights(
@@ -94,6 +105,9 @@ def query_weights(
     column_weights: Float64Array | None = None,
 ) -> QueryWeights:
     """Return the weights on ``size`` queries, for table rows, embeddings or texts.
+
+    Many rounds, and all simulated clients, have the same map, so it is remembered. Its arguments
+    are public, and whether it was remembered therefore says nothing about a record.
 
     Args:
         queries: The public or synthetic samples.
@@ -108,9 +122,19 @@ def query_weights(
         >>> block.round(2).tolist()[0].count(0)
         2
     """
+    return _remembered(queries, size, ridge, column_weights)
+
+
+@single_thread()  # The remembered result must not depend on who asked first.
+def _fit(queries: Inputs, size: int, ridge: float, columns: Float64Array | None) -> QueryWeights:
     if isinstance(queries, TableRows | Embedded):
-        return KernelWeights(queries, size, ridge, column_weights)
+        return KernelWeights(queries, size, ridge, columns)
     return WordWeights(queries, size)
+
+
+_remembered = SizedCache(
+    _fit, lambda weights: weights.num_values, MAX_CACHED_VALUES, lambda *values: digest(values)
+)
 
 
 class KernelWeights(QueryWeights):
@@ -157,17 +181,41 @@ class KernelWeights(QueryWeights):
         self._squares = np.square(self._queries).sum(axis=1)
         gram = self._similarities(self._queries)
         self._mean = np.rint(gram.mean(axis=0))
-        self.basis, self._whitening, self._gain = _fit_whitening(gram.tobytes(), size, ridge)
+        self.basis, self._whitening, self._gain = _fit_whitening(gram, ridge)
 
     def blocks(self, samples: Any) -> Iterator[Float64Array]:
         """Yield the samples' weights, scaled so that clipping gives each a norm of 1."""
+        for coordinates in self._coordinate_blocks(samples):
+            weights = self._whiten(coordinates)
+            weights /= np.abs(weights).max(axis=1, keepdims=True).clip(_TINY)
+            yield weights
+
+    def features(self, samples: Any) -> Iterator[Float64Array]:
+        """Yield unit vectors. One product in float32 replaces two in float64."""
+        for coordinates in self._coordinate_blocks(samples):
+            centered = (self._similarities(coordinates) - self._mean).astype(np.float32)
+            features = (centered @ self._projection).astype(np.float64)
+            features[:, 0] += BIAS
+            features /= np.linalg.norm(features, axis=1, keepdims=True).clip(_TINY)
+            yield features
+
+    @property
+    def num_values(self) -> int:
+        """Roughly how many numbers the map keeps in memory."""
+        return self.basis.size + self._whitening.size + self._queries.size
+
+    @cached_property
+    @single_thread()
+    def _projection(self) -> Float32Array:
+        """The whitening followed by the basis, shape (size, rank)."""
+        return (self._gain * self._whitening @ self.basis).astype(np.float32)
+
+    def _coordinate_blocks(self, samples: Any) -> Iterator[Float64Array]:
         num_rows = max(BLOCK_SIZE, _ENCODED_VALUES // max(len(self._center), 1))
         for rows in row_blocks(len(samples), num_rows):
             coordinates = self._coordinates(self._vectors(samples[rows]))
             for block in row_blocks(len(coordinates), BLOCK_SIZE):
-                weights = self._whiten(coordinates[block])
-                weights /= np.abs(weights).max(axis=1, keepdims=True).clip(_TINY)
-                yield weights
+                yield coordinates[block]
 
     def column_weights(
         self, queries: TableRows, scores: Float64Array, signal_to_noise: float
@@ -229,11 +277,18 @@ class KernelWeights(QueryWeights):
 
     def _similarities(self, coordinates: Float64Array) -> Float64Array:
         """Return the kernel as integers, shape (num_samples, size)."""
-        kernel = coordinates @ (self._queries.T / 4**_BITS)  # A power of two does not round.
+        # Scaling by a power of two does not round.
+        kernel = (coordinates / 4**_BITS) @ self._queries.T
         squares = np.square(coordinates).sum(axis=1)[:, None] / 4**_BITS + self._squares / 4**_BITS
-        squares -= 2 * kernel
-        kernel += RBF_WEIGHT * decay(squares / 2)
-        kernel -= DISTANCE_WEIGHT * np.sqrt(squares + _SMOOTHING)
+        squares -= kernel
+        squares -= kernel
+        radial = decay(squares, rate=0.5)
+        radial *= RBF_WEIGHT
+        kernel += radial
+        squares += _SMOOTHING
+        distances = np.sqrt(squares, out=squares)
+        distances *= DISTANCE_WEIGHT
+        kernel -= distances
         return to_integers(kernel, _BITS, _MAX_SIMILARITY)
 
 
@@ -246,18 +301,15 @@ def _directions(embeddings: Any) -> Float64Array:
     return np.asarray(integers / np.linalg.norm(integers, axis=1, keepdims=True).clip(1))
 
 
-@lru_cache(maxsize=1)  # All rounds, and all simulated clients, have the same queries.
-@single_thread()  # The cached result must not depend on who asked first.
-def _fit_whitening(
-    gram: bytes, size: int, ridge: float
-) -> tuple[Float64Array, Float64Array, float]:
+def _fit_whitening(gram: Float64Array, ridge: float) -> tuple[Float64Array, Float64Array, float]:
     """Whiten the queries' integer similarities, shape (size, size).
 
     Returns:
         The basis, shape (size, rank), the whitening as integers, shape (size, size), and the factor
         from its products with integer similarities to weights.
     """
-    kernel = np.frombuffer(gram).reshape(size, size) / 2**_BITS
+    size = len(gram)
+    kernel = gram / 2**_BITS
     mean = kernel.mean(axis=0)
     values, directions = np.linalg.eigh(kernel - mean - mean[:, None] + mean.mean())
     is_kept = values > MIN_EIGENVALUE * ridge * max(values.sum(), 1)

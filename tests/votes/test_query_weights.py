@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 from scipy.special import softmax
 
+from fedkd.data.types.embedded import Embedded
 from fedkd.data.types.table import TableRows
+from fedkd.votes.exact_sums import UNIT, clip_rows
 from fedkd.votes.query_weights import query_weights
 from fedkd.votes.row_vectors import RowVectors
 
@@ -63,3 +65,22 @@ def test_model_that_ignores_its_input_weights_all_columns_alike():
     rows = table(a=np.arange(50.0), constant=np.ones(50), code=["x", "y"] * 25)
     found = query_weights(rows, 50).column_weights(rows, np.zeros((50, 2)), 1e4)
     assert found == pytest.approx(found[0]) and found[0] > 0
+
+
+@pytest.mark.parametrize("is_table", [True, False])
+def test_features_of_the_server_agree_with_the_exact_weights_of_a_client(is_table):
+    values = np.random.default_rng(0).normal(size=(600, 2))
+    queries = table(a=values[:, 0], b=values[:, 1]) if is_table else Embedded(np.float32(values))
+    weights = query_weights(queries, SIZE, ridge=0.005)
+    exact = np.vstack([clip_rows(block, 1) / UNIT for block in weights.blocks(queries)])
+    assert features(weights, queries) == pytest.approx(exact @ weights.basis, abs=1e-3)
+
+
+def test_map_is_reused_only_for_equal_queries_and_settings():
+    def fit(last=49.0, size=20, **options):
+        return query_weights(table(a=[*range(49), last], b=np.arange(50.0) % 7), size, **options)
+
+    changes = [{"last": 50.0}, {"size": 21}, {"ridge": 0.01}, {"column_weights": np.array([1, 2])}]
+    for change in changes:
+        assert fit() is fit()
+        assert fit() is not fit(**change)

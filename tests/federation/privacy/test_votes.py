@@ -15,7 +15,7 @@ from fedkd.algorithms import Facts, Input
 from fedkd.algorithms.votes import PrivateVotes
 from fedkd.errors import ScenarioError
 from fedkd.federation.schedule import Schedule
-from fedkd.votes.descent import Descent, clipping_bias
+from fedkd.votes.descent import Descent, Regression, clipping_bias
 from tests.errors import raises
 
 FACTS = Facts(num_classes=3, num_queries=39)
@@ -63,7 +63,7 @@ def test_descent_takes_the_same_steps_after_a_rotation_of_its_features():
     plain = plain.step(first, 1, 100)
     plain = plain.step(second, 1, 100)
     rotated = rotated.step(first, 1, 100)
-    rotated = rotated.change_features(features, features @ rotation)
+    rotated = rotated.change_features(Regression.on(features), Regression.on(features @ rotation))
     rotated = rotated.step(rotation.T @ second, 1, 100)
     assert rotation @ rotated.coefficients == pytest.approx(plain.coefficients, abs=0.01)
 
