@@ -13,6 +13,7 @@ from fedkd._utils.arrays import AnyArray, FloatArray, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
+from fedkd.cache.text_embeddings import share_embeddings
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import read_dataset
@@ -130,7 +131,8 @@ def personalize(
         refuse_teacher_encoder(dict(config), "teacher")
         config.check_inputs(samples, "teacher")
         recipe = OwnModel(config, len(student.class_names), seed, class_names=student.class_names)
-    result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
+    with share_embeddings():  # among the folds and the student
+        result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
     if not result.blend.intercept:
         warn_all([Notice(result.blend.describe(), code="not_personalized")])
     return result

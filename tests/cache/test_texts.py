@@ -10,7 +10,12 @@ import numpy as np
 import pytest
 
 from fedkd.cache import keys, text_embeddings
-from fedkd.cache.text_embeddings import cached_embeddings, cached_results, read_results
+from fedkd.cache.text_embeddings import (
+    cached_embeddings,
+    cached_results,
+    read_results,
+    share_embeddings,
+)
 
 
 def test_embeddings_depend_on_their_own_sources_and_libraries_only(tmp_path, monkeypatch):
@@ -66,3 +71,31 @@ def test_texts_claimed_by_a_dead_worker_are_computed(tmp_path):
     (abandoned := tmp_path / "rows.dead.lock").write_text(text_embeddings._hash("a").hex())
     assert cached_results(tmp_path / "rows.sqlite", ["a"], lambda _: [b"1"], 1) == {"a": b"1"}
     assert not abandoned.exists()
+
+
+def test_shared_embeddings_cross_batch_sizes_but_not_encoders_and_store_nothing(tmp_path):
+    computed = []
+
+    def embed(cache_dir, texts, encoder="a", rounding=1):
+        def compute(batch):
+            computed.extend(batch)
+            return np.array([[ord(text), rounding] for text in batch], np.float32)
+
+        options = {"sources": (), "rounding": rounding}
+        return cached_embeddings(cache_dir, encoder, list(texts), 2, compute, **options).tolist()
+
+    embed(tmp_path, "x")
+    assert embed(tmp_path, "x", rounding=2) == [[120, 2]], "a cache keeps batch sizes apart"
+    damaged, _ = sorted(tmp_path.rglob("*.sqlite"))
+    damaged.write_bytes(b"no database")
+    files = {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
+    computed.clear()
+    with share_embeddings(tmp_path):
+        assert [row[0] for row in embed(None, "yxy", rounding=3)] == [121, 120, 121]
+        with share_embeddings():
+            assert embed(None, "y", rounding=4) == [[121, 3]]
+        assert computed == ["y"]
+        embed(None, "x", encoder="b")
+    embed(None, "y")
+    assert computed == ["y", "x", "y"]
+    assert {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()} == files

@@ -193,7 +193,7 @@ def fetch(
     from fedkd._utils.file_access import check_writable
     from fedkd.app.deploy.students.fetch import fetch_students
     from fedkd.app.deploy.students.parent_comparison import compare_with_parent, fetch_parent
-    from fedkd.app.deploy.students.personalize import save_client_model
+    from fedkd.app.deploy.students.personalize import reuse_job_embeddings, save_client_model
     from fedkd.text import sanitize
 
     check_writable(folder, is_dir=True)
@@ -202,11 +202,12 @@ def fetch(
         typer.echo(sanitize(failure), err=True)
     # All connections are closed. From here on, the coordinator's weights run on private data, so
     # the time of any further request could reveal a record.
-    for student in students:
-        typer.echo(student)
-        if comparison := compare_with_parent(folder, student):
-            typer.echo(sanitize(comparison), err=True)  # Scripts capture the paths.
-    save_client_model(folder, students[0])
+    with reuse_job_embeddings(folder):
+        for student in students:
+            typer.echo(student)
+            if comparison := compare_with_parent(folder, student):
+                typer.echo(sanitize(comparison), err=True)  # Scripts capture the paths.
+        save_client_model(folder, students[0])
 
 
 @app.command()

@@ -323,12 +323,14 @@ class FrozenClassifier(FeatureClassifier):
                 return embedder.embed(backbone, images)
             return run_embedding(partial(embedder.load_and_embed, backbone.arguments, images))
 
-        if self.cache_dir is None:
-            return compute(keys)
-        settings = self.dtype or "float32", size, samples.pixel_range
-        identity = backbone.fingerprint, backbone.shape, device_type, *settings
         return cached_embeddings(
-            self.cache_dir, identity, keys, backbone.dim, compute, sources=_SOURCES
+            self.cache_dir,
+            (backbone.fingerprint, backbone.shape, self.dtype or "float32", samples.pixel_range),
+            keys,
+            backbone.dim,
+            compute,
+            sources=_SOURCES,
+            rounding=(device_type, size),
         )
 
     def export_spec(self) -> ExportSpec:

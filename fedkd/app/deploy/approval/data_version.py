@@ -24,7 +24,7 @@ from fedkd.federation.agreement import AGREEMENT_FILE
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.client_settings import ClientSettings
 from fedkd.federation.decision_entries import operator_identity, record_revocation
-from fedkd.federation.deployment_settings import STATE_DIR, read_client_settings
+from fedkd.federation.deployment_settings import CLIENT_CACHE_DIR, STATE_DIR, read_client_settings
 from fedkd.federation.privacy.budget import LOCK_FILE
 from fedkd.federation.privacy.ledger import DECISION_KIND, LEDGER_FILE, iter_entries
 from fedkd.models import is_pretrained, parse_teacher
@@ -143,7 +143,7 @@ def refresh_data(folder: Path) -> int:
         number = recorded.number + 1
         classes = settings.data.class_names or recorded.classes
         write_json(state / VERSION_FILE, DataVersion(number, actual, classes))
-        for name in (DATA_DIR, TEACHERS_DIR, "cache"):
+        for name in (DATA_DIR, TEACHERS_DIR, CLIENT_CACHE_DIR):
             shutil.rmtree(state / name, ignore_errors=True)
         if had_approvals:
             record_revocation(folder, f"Data version {number} started.", operator_identity())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from contextlib import chdir
+from contextlib import AbstractContextManager, chdir
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
@@ -25,11 +25,17 @@ from fedkd.app.deploy.approval.decisions import approved_jobs
 from fedkd.app.deploy.students.fetch import relink
 from fedkd.app.deploy.students.job_order import submission_time
 from fedkd.app.run.task_type import task_from_student
+from fedkd.cache.text_embeddings import share_embeddings
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE, read_client_config
-from fedkd.federation.deployment_settings import MODEL_LINK, STATE_DIR, STUDENT_LINK
+from fedkd.federation.deployment_settings import (
+    CLIENT_CACHE_DIR,
+    MODEL_LINK,
+    STATE_DIR,
+    STUDENT_LINK,
+)
 from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 
@@ -45,8 +51,8 @@ class ClientFiles:
         data: The client's directory for one run.
         student: Directory of the global student.
         base: The directory that paths in the client's settings are relative to.
-        cache: Directory for the features of private samples, or None for a temporary one. A
-            deployed client must not use its service's cache: the server could tell how far the
+        cache: Directory for the features of private samples, or None to keep them in memory. A
+            deployed client must not write to its service's cache: the server could tell how far the
             personalization got from later reply times, or from the disk quota.
         test_target: In a simulation, the test set's unbinned target, shape (num_samples,).
         selection: In a simulation, the run's choice of the client's own model, if it made one.
@@ -129,6 +135,11 @@ def _find_deployed_client(folder: Path, student: Path | None) -> ClientFiles:
     )
 
 
+def reuse_job_embeddings(folder: Path) -> AbstractContextManager[None]:
+    """Return a context that embeds only the samples which a deployed client's jobs have not."""
+    return share_embeddings(folder.resolve() / STATE_DIR / CLIENT_CACHE_DIR)
+
+
 def personalize_client(
     files: ClientFiles, target: Path
 ) -> tuple[PersonalizedStudent, dict[str, Any]]:
@@ -151,6 +162,7 @@ def personalize_client(
     config = read_client_config(files.data)
     target.parent.mkdir(parents=True, exist_ok=True)
     with (
+        share_embeddings() if files.cache else reuse_job_embeddings(files.base),
         chdir(files.base),
         rescope_error_key("model", "teacher"),
         TemporaryDirectory(prefix=".", dir=target.parent) as staging,
@@ -160,8 +172,7 @@ def personalize_client(
         if student.class_names != tuple(config.class_names):
             message = "The student's classes are $value, but this client's data has other ones."
             raise ModelError(message, key="student", value=list(student.class_names))
-        cache = files.cache or Path(staging) / "cache"
-        site = PersonalizationInputs.read(files.data, student.spec, cache)
+        site = PersonalizationInputs.read(files.data, student.spec, files.cache)
         site = replace(site, selection=files.selection).with_test_target(files.test_target)
         result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
         own = None

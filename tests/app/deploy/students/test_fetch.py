@@ -141,12 +141,11 @@ def test_service_receives_the_student_without_reading_private_data(finished, cli
         assert read.called
 
 
-def test_personalization_does_not_use_the_cache_of_the_service(client, run):
+def test_personalization_does_not_write_to_the_cache_of_the_service(client, run):
     (student,) = download(client, run)
     with mock.patch.object(PersonalizationInputs, "read", wraps=PersonalizationInputs.read) as read:
         save_client_model(client, student)
-    cache = read.call_args.args[2]
-    assert cache.is_relative_to(client / "models") and not cache.exists()
+    assert read.call_args.args[2] is None
 
 
 def test_student_that_was_fetched_before_the_approval_is_checked_again(client, run):
