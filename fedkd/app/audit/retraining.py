@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from fedkd._utils.json_lines import count_rows
 from fedkd._utils.progress import Progress
 from fedkd.app.audit.client_audit import ClientAudit
 from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trial
+from fedkd.app.run.runner import start_workers
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
 from fedkd.data.types.storage import load_dataset
@@ -21,6 +23,7 @@ from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
 from fedkd.federation.privacy.policy import read_policy
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.tasks import Task, run_tasks
 from fedkd.methods import parse_methods
 from fedkd.results.seed_result import read_result
 
@@ -48,19 +51,24 @@ def attack_clients(
     trials = {name: trial for name, trial in possible.items() if trial is not None}
     names = sorted(trials, key=lambda name: count_rows(client_dirs[name] / "private.jsonl"))
     positions = np.linspace(0, len(names) - 1, min(len(names), MAX_CLIENTS)).round().astype(int)
-    scores = {}
+    tasks = {}
     gaps: list[str] = []
-    with Progress("training reference models", len(positions), stage=True) as progress:
-        for name in (names[position] for position in positions):
-            audit = _client_audit(folder, scenario, name, client_dirs)
-            policy = audit.policy
-            # Only the canary audit bounds the contribution of a whole client or person.
-            if (
-                get_mechanism(policy).protection != "noisy-sums"
-                or policy.protected_unit == "record"
-            ):
-                scores[name] = audit.attack(trials[name], folder.root)
-            gaps += audit.gaps
+    for name in (names[position] for position in positions):
+        audit = _client_audit(folder, scenario, name, client_dirs)
+        policy = audit.policy
+        # Only the canary audit bounds the contribution of a whole client or person.
+        if get_mechanism(policy).protection != "noisy-sums" or policy.protected_unit == "record":
+            tasks[name] = Task(audit.attack, (trials[name], folder.root), name=name)
+        gaps += audit.gaps
+    scores = {}
+    # The attacks use the run's files in place, so they stay on this machine even after Ray.
+    has_workers = scenario.run.backend == "inline" and len(tasks) > 1
+    with (
+        start_workers(scenario) if has_workers else nullcontext(),
+        Progress("training reference models", len(tasks), stage=True) as progress,
+    ):
+        for name, found in zip(tasks, run_tasks(tasks.values()), strict=True):
+            scores[name] = found
             progress.advance(postfix=name)
     notes = []
     if len(scores) < len(client_dirs):

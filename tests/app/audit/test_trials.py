@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 import pandas as pd
 import pytest
 
+from fedkd.app.audit import client_audit
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.audit.trials import simulated_trial
+from fedkd.app.engines.fork_server import stop_worker_server, worker_server
 from fedkd.attacks.queries import TeacherOutputs, chosen_query_scores
 from fedkd.attacks.scoring import auc
 from fedkd.attacks.statistics import statistic_scores
@@ -74,6 +78,20 @@ def test_audit_attacks_a_run_that_sends_only_statistics(run):
     result = audit_seed(folder)
     assert set(result.pooled) == {"class-sums", "counts"} and len(result.membership) == 2
     assert result.pooled["counts"].low > 0.5
+
+
+@pytest.mark.slow
+def test_workers_attack_the_clients_with_the_same_results(run, monkeypatch):
+    folder = run(data=SYNTHETIC, clients=TWO_CLIENTS)
+    expected = audit_seed(folder).to_dict()
+    assert "reference-model" in expected["membership_pooled"]
+    monkeypatch.setenv("FEDKD_N_JOBS", "2")
+    try:
+        worker_server().has_started.wait()
+        with mock.patch.object(client_audit, "_Attacker", side_effect=AssertionError("driver")):
+            assert audit_seed(folder).to_dict() == expected
+    finally:
+        stop_worker_server()
 
 
 @pytest.mark.slow
