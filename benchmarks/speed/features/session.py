@@ -38,7 +38,7 @@ class Job(NamedTuple):
 
     def __str__(self) -> str:
         place = "" if self.checkout == ROOT else f" in {self.checkout}"
-        return f"{self.feature.name} ({self.size}, {self.interface}){place}"
+        return " ".join(filter(None, (self.feature.name, self.size, self.interface))) + place
 
 
 @dataclass
