@@ -26,7 +26,7 @@ from tests.tiny_bert import write_tiny_bert
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
-(TABLE_EXAMPLE,) = python_blocks(README)
+TABLE_EXAMPLE, _ = python_blocks(README)  # tests/app/api/test_sharing.py runs the second.
 (TRANSFORMER_EXAMPLE,) = python_blocks(page_text("text"))
 CHEAP = {"data.transfer.max_samples": 500, "run.baselines": False}
 
@@ -90,7 +90,7 @@ def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeyp
 
 
 def test_knot_command_runs_the_setting_of_its_paper(tmp_path):
-    (line,) = re.findall(r"(?m)^fedkd run .*", README)
+    (line,) = re.findall(r"(?m)^fedkd run knot.*", README)
     command = [sys.executable, "-c", COMMAND, *line.split()[1:], "--set=seeds=[0]"]
     printed = subprocess.check_output(command, cwd=tmp_path, text=True)
     run = RunDirectory(next(tmp_path.glob("runs/*/*/0")))

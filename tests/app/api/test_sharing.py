@@ -1,6 +1,8 @@
 """``public`` and ``share``: the papers' methods in one call, and what then leaves a site."""
 
+import re
 import runpy
+import shlex
 import sys
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from fedkd.app.scenario.load import load_scenario, load_stored_scenario, parse_s
 from fedkd.errors import ArgumentError, FedkdError, PolicyError, ScenarioError
 from fedkd.results.seed_result import read_result
 from tests.errors import raises, run_cli
+from tests.manual import python_blocks
 
 EXAMPLE = Path(__file__).parents[3] / "examples/compare_methods.py"
 PROBABILITIES = ["predictions", "unvalidated_rounds", "codistillation", "bias", "topic_summary"]
@@ -208,3 +211,26 @@ def test_example_tabulates_the_methods_and_their_controls(monkeypatch):
     assert len(rows) == len(example["METHODS"]) and len(result.seeds) == 3
     assert (scores.accuracy.drop("lelp/random") > 0.8).all() and scores.accuracy_std.notna().all()
     assert released(result) == {"probabilities", "bias", "subclasses"}
+
+
+@pytest.mark.slow
+def test_readme_gives_the_same_comparison_in_python_and_on_the_command_line(monkeypatch):
+    readme = (EXAMPLE.parents[1] / "README.md").read_text("utf-8")
+    brief = BRIEF | {"teacher.max_steps": 3, "student.max_steps": 3, "run.n_jobs": 1}
+    brief_topics = {"topics.teacher.epochs": 2, "topics.student.epochs": 2, "run.n_jobs": 1}
+    fit = fedkd.fit
+
+    def brief_fit(*args, overrides=None, **options):
+        overrides = brief_topics if "topics" in options else brief | (overrides or {})
+        return fit(*args, overrides=overrides, **options)
+
+    monkeypatch.setattr(fedkd, "fit", brief_fit)
+    exec(python_blocks(readme)[1], names := {"fedkd": fedkd})
+    init, run = (shlex.split(line) for line in re.findall(r"(?m)^fedkd (.*study.toml.*)", readme))
+    run_cli(*init)
+    run_cli(*run, *(f"--set={key}={str(value).lower()}" for key, value in brief.items()))
+    result = names["result"]
+    assert len(result.seeds) == 3
+    (from_command,) = Path("runs/study").glob("*/metrics.csv")
+    expected = pd.read_csv(result.folder / "metrics.csv")
+    pd.testing.assert_frame_equal(pd.read_csv(from_command), expected, atol=1e-6)
