@@ -239,7 +239,8 @@ def test_check_refuses_rounds_that_cannot_be_had(tmp_path):
     with raises(ScenarioError, key="algorithm.name"):
         make_plan(hospitals(tmp_path, **{"algorithm.name": "votes"}))
     with raises(ModelError, key="student.hidden_size"):
-        make_plan(shops(tmp_path, method=[{"name": "lelp"}], **{"privacy.epsilon": 8}))
+        linear = {"student": {"model": "bow"}, "privacy.epsilon": 8}
+        make_plan(shops(tmp_path, method=[{"name": "lelp"}], **linear))
 
 
 def test_private_rounds_are_reported_without_a_loss(forced):

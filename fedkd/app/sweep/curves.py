@@ -65,6 +65,7 @@ class CurvePoint:
 
     A "reference" is a baseline without DP, beside methods that have DP.
     ``has_teachers`` is False if the model learned from statistics or labels instead.
+    ``note`` says in how many seeds LELP fell back to ``kd``, if in any.
     """
 
     setting: str
@@ -73,6 +74,7 @@ class CurvePoint:
     x: float
     has_teachers: bool
     stats: MetricStats
+    note: str = ""
 
     @property
     def half_width(self) -> float | None:
@@ -190,7 +192,8 @@ class PrivacyCurves(Curves):
             row |= {"mean": interval.mean}
             row |= {"low": interval.mean - error, "high": interval.mean + error}
             values = zip(self.seeds, point.stats.values, strict=True)
-            rows.append(row | {f"seed {seed}": value for seed, value in values})
+            row |= {f"seed {seed}": value for seed, value in values}
+            rows.append(row | {"note": point.note} if point.note else row)
         return pd.DataFrame(rows)
 
 
@@ -342,7 +345,8 @@ def read_curves(
             if name in row.metrics and row.metrics[name].interval:
                 epsilon = float(f"{row.epsilon:.3g}")  # Calibrated noise spends slightly less.
                 stats = row.metrics[name]
-                point = CurvePoint(budget.setting, model, kind, epsilon, has_teachers, stats)
+                note = row.note if any(row.fell_back) else ""
+                point = CurvePoint(budget.setting, model, kind, epsilon, has_teachers, stats, note)
                 points.setdefault((budget.setting, model, epsilon), point)
     if not points:
         message = "$key is $value, but no trial with a budget produced this metric."

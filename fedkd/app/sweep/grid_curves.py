@@ -29,6 +29,7 @@ class ModelScores:
         model: The model's name in the results.
         kind: "reference" is a baseline without DP, in a trial whose students have DP.
         metrics: Its test metrics, by names such as "test/accuracy".
+        note: Says in how many seeds LELP fell back to ``kd``, if in any.
     """
 
     number: int
@@ -36,6 +37,7 @@ class ModelScores:
     model: str
     kind: PointKind
     metrics: Mapping[str, MetricStats]
+    note: str = ""
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ class GridCurves(Curves):
                     | {"model": row.model, "kind": row.kind, "metric": self.metric_name}
                     | {"mean": stats.interval.mean, "std": stats.interval.std}
                     | {f"seed {seed}": value for seed, value in values}
+                    | ({"note": row.note} if row.note else {})
                 )
         return pd.DataFrame(rows)
 
@@ -126,7 +129,8 @@ def read_grid_curves(
             others = {k: value for k, value in row.trial.params.items() if k != key}
             x = positions[to_toml(row.trial.params[key])]
             stats = row.metrics[objective]
-            points.append(CurvePoint(format_params(others), name, row.kind, x, True, stats))
+            setting = format_params(others)
+            points.append(CurvePoint(setting, name, row.kind, x, True, stats, row.note))
     labels = dict(sorted(zip(xs, map(_format_value, values), strict=True)))
     name = objective.removeprefix("test/")
     return GridCurves(name, metric, seeds, tuple(points), key, labels, scale, scores)

@@ -47,11 +47,16 @@ def _wording(curves: PrivacyCurves | GridCurves) -> _Wording:
     spread = f"means ± standard deviations of {count} seeds" if count > 1 else "of one seed"
     metric = curves.metric
     noun = metric.noun or metric.title
+    fallbacks = [
+        f"{model} fell back to kd at some points, which the CSV file marks."
+        for model in dict.fromkeys(point.model for point in curves.points if point.note)
+    ]
     if isinstance(curves, PrivacyCurves):
         guarantees = join_words(dict.fromkeys(curves.guarantees.values()))
         text = f"Test {noun} against each client’s budget ε ({guarantees}). Scores are {spread}."
         caption = "∞ is without DP. Markers at the same ε stand side by side."
-        return _Wording("Privacy-utility trade-off", text, caption, noun, describe_curves(curves))
+        notes = [*fallbacks, *describe_curves(curves)]
+        return _Wording("Privacy-utility trade-off", text, caption, noun, notes)
     text = f"Test {noun} {metric.direction} against `{curves.key}`. Scores are {spread}."
     if any(point.model.startswith(CLIENTS_PREFIX) for point in curves.points):
         text += f" “{CLIENTS_PREFIX}” is the clients’ mean, for an algorithm without a student."
@@ -59,7 +64,7 @@ def _wording(curves: PrivacyCurves | GridCurves) -> _Wording:
     if len(curves.settings) > len(curves.panels):
         caption += f" These are the first {len(curves.panels)} settings. The tables have all."
     heading = f"{metric.title} by {curves.key}"
-    return _Wording(heading, text, caption, metric.heading, [_SELECTION_CAVEAT])
+    return _Wording(heading, text, caption, metric.heading, [*fallbacks, _SELECTION_CAVEAT])
 
 
 def print_sweep_table(results: SweepResults) -> None:

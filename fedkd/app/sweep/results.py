@@ -73,6 +73,7 @@ class SweepResults:
         """Mean test scores: a row per model and trial, or per model and epsilon if that varies.
 
         With several seeds, a column such as "test/accuracy_std" has the standard deviation.
+        A column ``note`` marks any LELP row whose student is that of ``kd``.
         If the trials compare algorithms, the rows and columns are those of each run's ``table``.
         """
         if self.curves:
@@ -91,7 +92,7 @@ class SweepResults:
                 if len(self.seeds) > 1:
                     std = stats.interval.std if stats.interval else None
                     row[f"{name}_std"] = math.nan if std is None else std
-            rows.append(row)
+            rows.append(row | {"note": scores.note} if scores.note else row)
         return pd.DataFrame(rows)
 
     @property
@@ -170,7 +171,8 @@ class SweepResults:
                     name: aggregate_seeds([s.get(name) for s in scores]) for name in self.metrics
                 }
                 kind = entry.result.baselines.get(model, "method")
-                yield ModelScores(number, entry.trial, model, kind, stats)
+                note = entry.result.fallbacks.get(model, "")
+                yield ModelScores(number, entry.trial, model, kind, stats, note)
 
     def shareable(self) -> SweepResults:
         """Return a copy for files, without local paths in parameters and without error messages."""

@@ -111,9 +111,9 @@ def test_plan_rejects_noise_too_small_for_the_privacy_budget(name: str) -> None:
 def test_feature_distillation_requires_hidden_layers() -> None:
     hidden, methods = {"hidden_size": 8}, [{"name": "embedding-distillation"}]
     with raises(ModelError, key="teacher.hidden_size", value=0):
-        plan(method=methods, student=hidden)
+        plan(method=methods, teacher={"model": "bow"}, student=hidden)
     with raises(ModelError, key="student.hidden_size", value=0):
-        plan(method=methods, teacher=hidden)
+        plan(method=methods, teacher=hidden, student={"model": "bow"})
     one_linear = hidden | {"override": [{"clients": [0], "hidden_size": 0}]}
     plan(method=methods, student=hidden, teacher=one_linear, clients={"count": 2, "quorum": 1})
 

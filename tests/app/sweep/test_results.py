@@ -31,6 +31,15 @@ def test_table_has_every_student_even_without_a_score(tmp_path: Path) -> None:
     np.testing.assert_allclose(table[SCORE], [0.9, np.nan])
 
 
+def test_table_and_csv_mark_a_method_that_fell_back(tmp_path: Path) -> None:
+    results = fake_results(tmp_path, [[0.5], [0.6]])
+    first, second = results.trials
+    marked = replace(first, result=replace(first.result, fallbacks={"knot": "fell back to kd"}))
+    results = replace(results, trials=(marked, second))
+    for table in (results.table, results.grid_curves.to_frame()):
+        assert table.note.fillna("").tolist() == ["fell back to kd", ""]
+
+
 def test_sweep_report_charts_and_links_each_trial(tmp_path: Path) -> None:
     page = write_fake_page(tmp_path, [[0.5, 0.6], [0.7, 0.8]]).read_text("utf-8")
     assert page.index("<svg") < page.index("<table")
