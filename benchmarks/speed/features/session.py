@@ -23,7 +23,7 @@ from benchmarks.speed.processes import (
     shell,
 )
 from fedkd.cache.keys import digest
-from fedkd.models.hf.hub import resolve_model_dir
+from fedkd.models.hf.hub import locate
 
 ONE_CORE = dict.fromkeys(("FEDKD_N_JOBS", "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
 
@@ -115,7 +115,7 @@ class Session:
         if feature.setup and "job.toml" in command[2]:
             shutil.copytree(self._scenario(job), folder, dirs_exist_ok=True)
         if feature.model:
-            resolve_model_dir(feature.model)
+            locate(feature.model)
         cost, _ = measure_process(
             command, folder, job.checkout, **ONE_CORE if self.one_core else {}
         )

@@ -25,6 +25,7 @@ import pandas as pd
 import tomli_w
 
 from benchmarks.evidence import Record
+from benchmarks.pages import update_pages
 from benchmarks.speed import report
 from benchmarks.speed.peers.task import LABEL, Model, write_split
 from benchmarks.speed.processes import COSTS, ROOT, compile_sources, measure_process, python, shell
@@ -182,6 +183,7 @@ def main() -> None:
         if options.save:
             save_records("peers", records, "job", "tool")
             report.update()
+            update_pages()
 
 
 if __name__ == "__main__":
