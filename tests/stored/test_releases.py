@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import pickle
+import tomllib
 
 import numpy as np
 import pytest
 
 import fedkd
 from fedkd._utils.format_version import FORMAT_VERSION, OLDEST_FORMAT_VERSION
+from fedkd.app.deploy.approval.data_version import has_changed
 from fedkd.app.deploy.scheduler import Scheduler
+from tests.app.deploy.reviews import configure
 from tests.stored import archives
 from tests.stored.archives import RELEASES, cases, command, expected
 
@@ -105,6 +108,17 @@ def test_jobs_and_approvals_stay_readable(release, name, copied):
     decisions = command("ledger", client, "--entries")
     assert values["completed_job"] in decisions
     assert values["approved_job"] in decisions
+
+
+@pytest.mark.parametrize(("release", "name"), cases("deployments", "deployments"))
+def test_client_keeps_its_data_version_and_budget_when_it_declares_a_class(name, copied):
+    client = copied("deployments", name) / "clients/a"
+    spent = archives.spending(client)
+    assert not has_changed(client)
+    data = tomllib.loads((client / "client.toml").read_text())["data"]
+    configure(client, data=data | {"class_names": ["new", *data.get("class_names", ())]})
+    assert not has_changed(client)
+    assert archives.spending(client) == spent
 
 
 def test_each_format_version_has_archives():

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import tomli_w
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, ValidationError
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.federated_scores import federated_headline
@@ -203,24 +203,32 @@ def describe_saved_ancestor(name: str, student: Path, num_samples: int) -> Ances
     That guarantee includes the student's own ancestors. A card that states none voids the guarantee
     of every descendant.
     """
-    from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
-
+    card = _read_front_matter(student)
     try:
-        text = (student / README_FILE).read_text(encoding="utf-8")
-        card = ModelCard(text, ignore_metadata_errors=True).data
         guarantee = Guarantee(**dict(_StatedGuarantee.model_validate(card.get(PRIVACY_KEY))))
-    except Exception:  # The card may be missing or edited, down to its encoding and its YAML.
+    except ValidationError:
         guarantee = Guarantee()
     caveat = f"The model card of {name} says what its ε assumes and leaves out."
     return Ancestor(
         guarantees={_SAVED_CLIENTS: guarantee},
         has_running_totals=False,
-        is_gaussian=bool(guarantee.unit) and card.get(GAUSSIAN_KEY) is True,
+        is_gaussian=card.get(GAUSSIAN_KEY) is True,
         job=name,
         num_samples=num_samples,
         released={_SAVED_CLIENTS: "see its model card"},
         caveats=(caveat,) if guarantee.unit else (),
     )
+
+
+def _read_front_matter(student: Path) -> dict[str, Any]:
+    """Return the metadata of a student's model card, or nothing if it has no readable one."""
+    from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
+
+    try:
+        text = (student / README_FILE).read_text(encoding="utf-8")
+        return dict(vars(ModelCard(text, ignore_metadata_errors=True).data))
+    except Exception:  # Users edit cards, down to their encoding and their YAML.
+        return {}
 
 
 def _run_privacy(result: SeedResult, ledgers: LedgerComparison) -> RunPrivacy:
@@ -332,10 +340,14 @@ def find_private_values(result: SeedResult, student: Path) -> dict[str, str]:
     reads_words = metadata.get("kind") in ("bow", "combined") or has_tokenizer
     # The preprocessing is fitted on the transfer set.
     has_private_queries = result.num_disclosed > 0
+    parent = result.folder.parent_student
+    inherited = _read_front_matter(parent).get(PRIVATE_VALUES_KEY) if parent.is_dir() else None
+    has_private_words = isinstance(inherited, list) and "words" in inherited
+    has_private_words |= has_private_queries
     is_present = {
         "schema": is_table and (spec.schema_origin == "drafted" or has_private_queries),
         "image_format": spec.input_type == "image" and spec.schema_origin == "drafted",
-        "words": reads_words and (has_private_queries or _has_private_generator(result)),
+        "words": reads_words and (has_private_words or _has_private_generator(result)),
         "vocabulary": result.vocab_size is not None,
         "path": PathMask().apply(encoder) != encoder,
     }

@@ -304,6 +304,8 @@ def test_check_looks_for_the_teacher_where_the_service_does(checkpoint):
     configure(NORTH, teacher=TRANSFORMER | {"name": "./bert"})
     with raises(ModelError, key="teacher.name", code="missing_directory"):
         check_client(NORTH)
+    receive_job(NORTH, (job := submit()).to_bytes())
+    assert details(review_job(NORTH, job.id), "refused", "key") == {"teacher.name"}
     shutil.move("bert", NORTH)
     check_client(NORTH)
 

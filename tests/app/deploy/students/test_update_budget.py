@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pandas as pd
 import pytest
 from huggingface_hub import ModelCard
 
@@ -18,6 +19,7 @@ from fedkd.results.seed_result import load_results
 from tests.app.deploy import hospitals
 from tests.app.deploy.fetching import completed
 from tests.app.deploy.jobs import approve, run_job, submit
+from tests.app.deploy.reviews import reviews
 from tests.errors import raises
 from tests.patients import PATIENT_SCHEMA, patients
 
@@ -75,3 +77,15 @@ def test_simulated_child_states_its_parents_spending_too(
         SITES, "outcome", epsilon=1.3, parent="saved" if is_saved else parent, **options
     )
     assert stated_epsilons(child) == pytest.approx(expected, abs=0.005)
+
+
+def test_childs_card_lists_the_private_words_of_its_parent(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sites = [pd.DataFrame(reviews(60, seed), columns=["text", "label"]) for seed in range(2)]
+    public = [text for text, _ in reviews(60, "public")]
+    overrides = SMALL | {"run.baselines": False}
+    parent = fedkd.fit(sites, "label", overrides=overrides)
+    for earlier, expected in ((None, None), (parent, ["words"])):
+        child = fedkd.fit(sites, "label", public=public, parent=earlier, overrides=overrides)
+        card = ModelCard.load(load_results(child.folder)[0].folder.main_student / "README.md")
+        assert card.data.get("private_values") == expected
