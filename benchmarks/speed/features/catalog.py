@@ -14,12 +14,12 @@ INTERFACES = (FLOOR, "python", "cli")
 ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 BACKBONE = "facebook/dinov2-small"
 INPUTS = {  # the unit, and the number of samples at each of the `SIZES`
-    "table": ("rows", 2_000, 20_000),
+    "table": ("rows", 2_000, 10_000),
     "new_rows": ("rows", 1_000, 100_000),
-    "texts": ("texts", 1_000, 8_000),
-    "few_texts": ("texts", 200, 1_000),
+    "texts": ("texts", 1_000, 5_000),
+    "few_texts": ("texts", 200, 600),
     "new_texts": ("texts", 1_000, 100_000),
-    "images": ("images", 80, 240),
+    "images": ("images", 80, 160),
 }
 
 
