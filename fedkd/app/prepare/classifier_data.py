@@ -105,7 +105,7 @@ class ClassificationData:
             from fedkd.app.prepare.parent_overlap import record_overlap  # noqa: PLC0415  # slow
 
             self.parent.copy_to(folder)
-            record_overlap(self.parent, [client.test for client in self.federation.clients], folder)
+            record_overlap(self.parent, self.federation.clients, folder)
         for index, client in enumerate(self.federation.clients):
             if client.name in self.policies.policies:
                 write_policy(folder.client(index), self.policies.policies[client.name])

@@ -1,48 +1,66 @@
-"""Find the test samples of a simulation that its parent, or an ancestor of that, has trained on.
+"""Find the samples of a simulation that its parent, or an ancestor of that, has seen.
 
-They would flatter the parent when the two students are compared. A run keeps hashes of its
-ancestors' training samples beside its simulated clients, and hands them on to its own children.
+They would flatter the parent, both in the clients' validation and when the two students are
+compared. A deployed client remembers them itself, in :mod:`fedkd.federation.splits`. A simulation
+keeps their hashes beside its clients, and hands them on to its own children.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from fedkd._utils.arrays import BoolArray
 from fedkd._utils.files import read_json_or_none, write_arrays, write_json
+from fedkd.app.engines.apps import import_app_module
 from fedkd.app.prepare.parent import SavedParent
-from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import ClientDataset
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint, load_dataset
+from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.splits import EARLIER_SPLIT_FILE
 from fedkd.students.parent.columns import conform
 
 _FILE = "ancestors.json"  # in the directory of the simulated clients, which is private
+_KINDS = ("used", "trained")  # for training or validation, and for training
 
 
-def record_overlap(parent: SavedParent, tests: Sequence[Samples], run: RunDirectory) -> None:
-    """Mark the samples of ``tests`` that an earlier student has seen, if that can be known."""
-    generations = _trained_samples(parent)
+def record_overlap(
+    parent: SavedParent, clients: Sequence[ClientDataset], run: RunDirectory
+) -> None:
+    """Mark the clients' samples that an earlier student has seen, if that can be known."""
+    generations = _describe_generations(parent)
     if generations is None:
         return
     write_json(run.clients / _FILE, generations)
-    seen = [np.zeros(len(test), bool) for test in tests]
+    datasets = [*(client.train for client in clients), *(client.test for client in clients)]
+    masks = [{kind: np.zeros(len(data), bool) for kind in _KINDS} for data in datasets]
     for generation in generations:
         spec = InputSpec(**generation["inputs"])
-        keys = {*generation["samples"], *generation["people"]}
-        for test, is_seen in zip(tests, seen, strict=True):
-            if spec.input_type == "image" and spec.schema != InputSpec.of(test.inputs).schema:
-                return  # Images that were resized differently cannot be recognized.
-            for own in (conform(test.inputs, spec).content_keys(), test.group):
-                is_seen[[row for row, key in enumerate(own) if _hash(key) in keys]] = True
-    write_arrays(run.parent_overlap, {"test": np.concatenate(seen)})
+        if spec.input_type == "image" and spec.schema != InputSpec.of(datasets[0].inputs).schema:
+            return  # Images that were resized differently cannot be recognized.
+        known = {kind: set(generation[kind]) for kind in _KINDS}
+        copies: Counter[str] = Counter()
+        for data, mask in zip(datasets, masks, strict=True):
+            for row, names in enumerate(_identify(data.inputs, data.group, spec, copies)):
+                for kind in _KINDS:
+                    mask[kind][row] |= not known[kind].isdisjoint(names)
+    for index, mask in enumerate(masks[: len(clients)]):
+        write_arrays(run.client(index) / EARLIER_SPLIT_FILE, mask)
+    is_seen = np.concatenate([mask["used"] for mask in masks[len(clients) :]])
+    write_arrays(run.parent_overlap, {"test": is_seen})
 
 
-def _trained_samples(parent: SavedParent) -> list[dict[str, Any]] | None:
-    """Describe the training set of each generation, or return None if any is unknown."""
+def _describe_generations(parent: SavedParent) -> list[dict[str, Any]] | None:
+    """Return the inputs and samples of each earlier student, or None if any are unknown."""
     run = parent.run
     files = sorted(run.clients.glob("*/private.jsonl")) if run else []
     if run is None or not files:
@@ -50,15 +68,39 @@ def _trained_samples(parent: SavedParent) -> list[dict[str, Any]] | None:
     earlier = read_json_or_none(run.clients / _FILE) if run.parent_student.is_dir() else []
     if earlier is None:
         return None
-    samples: set[str] = set()
-    people: set[str] = set()
-    for file in (*files, *run.server.glob("*.jsonl")):
+    found: dict[str, set[str]] = {kind: set() for kind in _KINDS}
+    copies: Counter[str] = Counter()
+    for file in (*files, *sorted(run.server.glob("*.jsonl"))):
         data = load_dataset(file)
-        samples.update(map(_hash, conform(data["inputs"], parent.spec).content_keys()))
-        people.update(map(_hash, data.get("group", ())))
-    own = {"inputs": asdict(parent.spec), "samples": sorted(samples), "people": sorted(people)}
-    return [own, *earlier]
+        is_held_out = np.zeros(len(data["inputs"]), bool)
+        if file in files:
+            _mark_held_out(file.parent, is_held_out)
+        samples = _identify(data["inputs"], data.get("group", ()), parent.spec, copies)
+        for names, is_spared in zip(samples, is_held_out, strict=True):
+            found["used"].update(names)
+            found["trained"].update(() if is_spared else names)
+    own = {kind: sorted(names) for kind, names in found.items()}
+    return [{"inputs": asdict(parent.spec), **own}, *earlier]
 
 
-def _hash(key: str) -> str:
-    return fingerprint([key])[:16]
+def _mark_held_out(folder: Path, mask: BoolArray) -> None:
+    """Mark the samples on which a simulated client has only validated, if it can still be read."""
+    with suppress(FedkdError):  # It may need a plugin that this run lacks.
+        client = import_app_module("clients.client").load_client(folder)
+        if client.schedule.holds_out and client.perturbation is not None:
+            mask[client.local_data().split[1]] = True
+
+
+def _identify(
+    inputs: Inputs, groups: Sequence[str], spec: InputSpec, copies: Counter[str]
+) -> list[tuple[str, ...]]:
+    """Return the hashes of each sample, as a student with this ``spec`` reads it, and its person.
+
+    Different people can have equal rows. So equal samples are numbered, continuing ``copies``.
+    """
+    names = []
+    for row, key in enumerate(conform(inputs, spec).content_keys()):
+        copies[key] += 1
+        parts = [[key, str(copies[key])], *([[groups[row]]] if groups else [])]
+        names.append(tuple(fingerprint(part)[:16] for part in parts))
+    return names

@@ -6,11 +6,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd._utils.arrays import Int64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.models import Classifier, parse_model
+from fedkd.models.base import BIN_TENSORS
 from fedkd.models.bow.classifier import BowClassifier, BowNetwork
 from fedkd.models.combined import CombinedClassifier
 from fedkd.models.hardware import unwrap
@@ -20,10 +22,14 @@ from fedkd.models.hf.hub import locate
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
 from fedkd.models.spec import ModelSpec
+
 from fedkd.models.tabular.mlp_classifier import MLPClassifier
 from fedkd.models.tabular.network import TableNetwork
 from fedkd.models.vision.backbone import BackboneModel, is_backbone
 from fedkd.pipeline.fitting import StudentSetup
+
+
+_SCALE = "hidden.1.scale"  # of the hidden layers of a table network
 
 
 def inherit_weights(
@@ -51,6 +57,9 @@ def inherit_weights(
         if isinstance(student, MLPClassifier) and isinstance(parent.module, TableNetwork):
             # The parent keeps its own numeric embeddings, which were sized for other rows.
             like = student.module.saved_weights()
+            if like[_SCALE] > 2 * parent.module.state_dict()[_SCALE]:
+                return None  # Few rows have left the parent nearly linear, and it would stay so.
+            like |= {name: like[name][:0] for name in BIN_TENSORS}  # Their number may differ.
             weights = _widen(parent.module.saved_weights(), like, classes, size)
             sizes = student.encoder, student.module.hidden_sizes, size
             return replace(student, module=parent.module.restore(*sizes, weights))
@@ -59,6 +68,13 @@ def inherit_weights(
     except (RuntimeError, ValueError):
         return None
     return student
+
+
+def read_discriminant(parent: CombinedClassifier) -> Float64Array:
+    """Return the weights on unit embeddings and then the bias, shape (num_classes, dim + 1)."""
+    layer = parent.head.module.out
+    weight = layer.weight.numpy(force=True) * parent.encoder.embedding_dim**0.5
+    return np.column_stack([weight, layer.bias.numpy(force=True)]).astype(np.float64)
 
 
 def shares_frozen_model(parent: Path, student: ModelSpec) -> bool:
@@ -80,12 +96,14 @@ def shares_frozen_model(parent: Path, student: ModelSpec) -> bool:
 def _widen(
     weights: Mapping[str, Tensor], like: Mapping[str, Tensor], classes: Int64Array, size: int
 ) -> dict[str, Tensor]:
-    """Give new classes zero weights, in each tensor that has grown by as many in ``like``."""
+    """Give new classes zero weights, along each axis that has grown by as many in ``like``."""
     widened = dict(weights)
     for name, tensor in weights.items():
         shapes = zip(tensor.shape, like.get(name, tensor).shape, strict=False)
         for axis, (old, new) in enumerate(shapes):
-            if old == len(classes) and new == size > old:
-                zeros = tensor.new_zeros((*tensor.shape[:axis], size, *tensor.shape[axis + 1 :]))
-                widened[name] = zeros.index_copy(axis, torch.from_numpy(classes), tensor)
+            if new - old == size - len(classes) > 0:
+                # Any other axis than the outputs has one hidden unit per class, at its end.
+                places = torch.from_numpy(classes) if old == len(classes) else torch.arange(old)
+                zeros = tensor.new_zeros((*tensor.shape[:axis], new, *tensor.shape[axis + 1 :]))
+                widened[name] = zeros.index_copy(axis, places, tensor)
     return widened

@@ -7,10 +7,10 @@ that it reads. The new job alone says how likely the new classes are, and what n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Self
+from typing import NamedTuple, Self
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators.base import inverse_cdf
 from fedkd.models import Classifier
+from fedkd.models.combined import CombinedClassifier
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.fitting import StudentSetup
@@ -33,10 +34,21 @@ from fedkd.students.parent.columns import conform, gained_features
 from fedkd.students.parent.experience import Experience
 from fedkd.students.parent.rebuild import rebuild_samples
 from fedkd.students.parent.replay import Replay
-from fedkd.students.parent.start import inherit_weights
+from fedkd.students.parent.start import inherit_weights, read_discriminant
+from fedkd.students.student_trainer import StudentTrainer
 
-# Replayed samples per query. This bounds the time, and leaves the new data a third of each batch.
-MAX_REPLAY_RATIO = 2
+# Limits on the replayed samples per query. While real rows correct the student, more would let two
+# synthetic distributions decide the boundary between old and new classes, most of all if the samples
+# were rebuilt. The final intercepts then give the rows that are gone their full weight.
+MAX_REPLAY_RATIO = 0.5
+MAX_REBUILT_RATIO = 0.1
+MAX_FINAL_RATIO = 2.0  # This and the next only bound the time.
+MAX_CALIBRATION_RATIO = 8.0
+# The exponent of the analytic prior correction. The replayed samples alone restore too little of the
+# prior, since real rows lie closer to the new classes. Together with all of it, they overshoot.
+PRIOR_CORRECTION = 0.5
+# In total variation. Another scaling of the inputs moves a start less, and other inputs far more.
+MAX_START_DISTANCE = 0.25
 Opinion = Callable[[Inputs], Float64Array]  # the new job's probabilities for any samples
 
 
@@ -78,16 +90,23 @@ class Parent:
 
     @single_thread()
     def warm_start(self, setup: StudentSetup, queries: Inputs) -> Classifier | None:
-        """Return a new student with the parent's weights, if they mean the same in its model."""
+        """Return a new student with the parent's weights, if they mean about the same there."""
         if setup.init_from is not None or not setup.model.uses_gradients:
             return None
         student = inherit_weights(self.student.model, setup, self.classes)
-        if student is None or setup.model.model == "bow":  # Its weights come with their features.
-            return student
+        if student is None:
+            return None
         samples = queries[:MAX_VERIFIED_SAMPLES]
-        probs = predict_proba(student, samples)[:, self.classes]
-        expected = probs.sum(axis=1, keepdims=True) * self.predict(samples)
-        return student if np.allclose(probs, expected, atol=1e-3) else None
+        probs = smooth_probs(predict_proba(student, samples)[:, self.classes])
+        distance = np.abs(probs - self.predict(samples)).sum(axis=1).mean() / 2
+        return student if distance < MAX_START_DISTANCE else None
+
+
+class Targets(NamedTuple):
+    """The samples to replay, and the soft labels of the queries and then of those samples."""
+
+    replay: Replay
+    probs: Float64Array
 
 
 @dataclass(frozen=True)
@@ -118,7 +137,7 @@ class Update:
             return Experience(dict.fromkeys(names, count), dict.fromkeys(names, effective))
         return saved
 
-    def weights(self, *, is_validated: bool) -> Float64Array:
+    def _weights(self, *, is_validated: bool) -> Float64Array:
         """Return the parent's weight in each of its classes, shape (num_old_classes,).
 
         Two estimates are weighted by their precision. If validated rounds follow, the parent is
@@ -131,31 +150,70 @@ class Update:
             return np.minimum(before / now, 1)
         return np.asarray(before / (before + now))
 
-    def teach(
-        self,
-        probs: Float64Array,
-        weights: Float64Array | None = None,
-        opinion: Opinion | None = None,
-        num_rows: int | None = None,
-    ) -> tuple[Replay, Float64Array]:
-        """Return the samples to replay, and the soft labels of the queries and then of those.
-
-        Samples that stand in for rows that are gone get the parent's own probabilities. The job
-        knows about the others, so they are treated like queries, if its opinion on them is known.
+    def first_targets(
+        self, probs: Float64Array, opinion: Opinion | None, *, is_validated: bool
+    ) -> Targets:
+        """Return the targets of the student that rounds start from.
 
         Args:
             probs: The job's soft labels for the queries, shape (num_queries, num_classes).
-            weights: The result of :meth:`weights`, or None to keep ``probs``.
-            opinion: The job's model, if there is one.
-            num_rows: The number of queries that the student trains on, if not all.
+            opinion: The model that has given them, if it can predict other samples too.
+            is_validated: Whether the clients will validate the rounds.
+        """
+        rows = self._choose_rows(len(probs), MAX_REPLAY_RATIO, only_gone=opinion is None)
+        return self._targets(probs, rows, self._weights(is_validated=is_validated), opinion)
+
+    def round_targets(self, probs: Float64Array, size: int) -> Targets:
+        """Return a round's targets. Its soft labels for ``size`` queries follow from the parent."""
+        return self._targets(probs, self._choose_rows(size, self._round_limit, only_gone=True))
+
+    def final_targets(self, probs: Float64Array, *, only_calibrates: bool) -> Targets:
+        """Return the targets after rounds, which restore the class frequencies of the gone rows."""
+        limit = MAX_CALIBRATION_RATIO if only_calibrates else MAX_FINAL_RATIO
+        rows = self._choose_rows(len(probs), limit, only_gone=True)
+        ratio = self._ratio(only_gone=True)
+        if ratio > self._round_limit:
+            # By Bayes's rule, the odds of the old classes grow with the rows that the rounds lacked.
+            counts, _ = self.job.arrays(self.parent.class_names)
+            old = counts[self.parent.classes].sum() / counts.sum()
+            factors = np.ones(len(counts))
+            factors[self.parent.classes] = (old + ratio) / (old + self._round_limit)
+            probs = smooth_probs(probs, factors**PRIOR_CORRECTION)
+        return self._targets(probs, rows)
+
+    @property
+    def _round_limit(self) -> float:
+        return MAX_REBUILT_RATIO if self._kept_samples is None else MAX_REPLAY_RATIO
+
+    def pooled_targets(self, probs: Float64Array, opinion: Opinion | None) -> Targets:
+        """Return the targets of a job without such rounds, as under DP, given its own model."""
+        rows = self._choose_rows(len(probs), MAX_FINAL_RATIO, only_gone=opinion is None)
+        return self._targets(probs, rows, self._weights(is_validated=False), opinion)
+
+    def _targets(
+        self,
+        probs: Float64Array,
+        rows: Int64Array,
+        weights: Float64Array | None = None,
+        opinion: Opinion | None = None,
+    ) -> Targets:
+        """Label the queries and then some samples of the memory.
+
+        A sample that stands in for a row that is gone gets the parent's own probabilities. The job
+        knows about the others, so they are treated like queries.
+
+        Args:
+            probs: The job's soft labels for the queries, shape (num_queries, num_classes).
+            rows: The indices of the samples to replay, shape (count,).
+            weights: The parent's weight in each of its classes, or None to keep ``probs``.
+            opinion: The job's model, unless all the samples stand in for rows that are gone.
         """
         evidence = self._fit_evidence(probs)
         if weights is not None:
             probs = self._pool(self._logits + self._gained @ evidence, probs, weights)
-        rows = self._choose_rows(num_rows or len(probs), only_gone=opinion is None)
         samples = self._memory[rows]
         if not len(rows):
-            return Replay(samples), probs
+            return Targets(Replay(samples), probs)
         gained = gained_features(samples, self.queries, self.parent.student.spec)
         logits = np.log(smooth_probs(self._memory_probs[rows])) + gained @ evidence
         replayed = np.zeros((len(rows), probs.shape[1]))
@@ -163,7 +221,28 @@ class Update:
         if opinion is not None and weights is not None:
             pooled = self._pool(logits, opinion(samples), weights)
             replayed = np.where(self._is_gone[rows, None], replayed, pooled)
-        return Replay(samples), np.concatenate([probs, smooth_probs(replayed)])
+        return Targets(Replay(samples), np.concatenate([probs, smooth_probs(replayed)]))
+
+    def extend_trainer(self, trainer: StudentTrainer, replay: Replay) -> StudentTrainer:
+        """Return a trainer of students that are sized for both generations, and get ``replay``."""
+        after = self.before.followed_by(self.job)
+        head = trainer.encoder_head and self._pool_head(trainer.encoder_head)
+        size = max(round(sum(after.counts.values())), trainer.num_private)
+        return replace(replay.extend_trainer(trainer), num_private=size, encoder_head=head)
+
+    def _pool_head(self, head: Mapping[str, Float64Array]) -> Mapping[str, Float64Array]:
+        """Average a combined student's discriminant with any of the parent's, class by class."""
+        old = self.parent.classes
+        own = self.parent.student.model
+        new = np.column_stack([head["weight"], head["bias"]])
+        before = read_discriminant(own) if isinstance(own, CombinedClassifier) else None
+        if before is None or before.shape[1] != new.shape[1]:
+            return head
+        weights = self._weights(is_validated=False)
+        # Each is relative to the mean of its own samples. The classes that both have align them.
+        offset = np.average(before - new[old], axis=0, weights=weights * (1 - weights))
+        new[old] += weights[:, None] * (before - offset - new[old])
+        return {"weight": new[:, :-1], "bias": new[:, -1]}
 
     def _pool(self, logits: Float64Array, job: Float64Array, weights: Float64Array) -> Float64Array:
         """Average the log odds among the old classes, and keep the job's mass on the new ones."""
@@ -209,31 +288,41 @@ class Update:
         now, _ = self.job.arrays(self.parent.student.class_names)
         return np.asarray(1 / (1 + now))
 
-    def _choose_rows(self, num_rows: int, *, only_gone: bool) -> Int64Array:
-        """Select replayed samples in the proportion of the parent's rows to the job's."""
+    def _choose_rows(self, num_rows: int, limit: float, *, only_gone: bool) -> Int64Array:
+        """Select the samples to replay beside ``num_rows`` queries, at most ``limit`` for each."""
         candidates = np.flatnonzero(self._is_gone | (not only_gone))
-        if not len(candidates):
-            return candidates
+        count = round(min(self._ratio(only_gone=only_gone), limit) * num_rows)
+        return np.resize(candidates, count)
+
+    def _ratio(self, *, only_gone: bool) -> float:
+        """Return the number of the parent's rows, or of those that are gone, per row of the job."""
+        if not len(self._memory):
+            return 0.0
         before, effective = (n.sum() for n in self.before.arrays(list(self.before.counts)))
         now, now_effective = (n.sum() for n in self.job.arrays(list(self.job.counts)))
         # A noisy parent's rows count less, but a noisy job must still get its new classes across.
-        ratio = min(before / now, effective / now_effective) * len(candidates) / len(self._memory)
-        return np.resize(candidates, round(min(ratio, MAX_REPLAY_RATIO) * num_rows))
+        ratio = min(before / now, effective / now_effective)
+        return float(ratio * (self._is_gone.mean() if only_gone else 1))
+
+    @cached_property
+    def _kept_samples(self) -> Inputs | None:
+        """The samples that the parent was distilled on, if its run had any of the queries' type."""
+        file = self.parent.run.parent_samples
+        samples = load_dataset(file)["inputs"] if file.is_file() else None
+        return samples if type(samples) is type(self.queries) else None
 
     @cached_property
     def _memory(self) -> Inputs:
         """Samples like the parent's data with the child's inputs, in a random order."""
         rng = make_rng(self.seed, "server", 0, "replay")
-        spec = self.parent.student.spec
-        file = self.parent.run.parent_samples
-        if file.is_file():
-            samples = load_dataset(file)["inputs"]
-            samples = samples[rng.permutation(len(samples))]
-        if not file.is_file() or type(samples) is not type(self.queries):
-            counts, _ = self.before.arrays(self.parent.student.class_names)
+        student = self.parent.student
+        if self._kept_samples is None:
+            counts, _ = self.before.arrays(student.class_names)
             labels = inverse_cdf(counts, rng.random(len(self.queries)))
-            own = conform(self.queries, spec)
-            samples = rebuild_samples(self.parent.student, self.parent.predict, own, labels, rng)
+            queries = conform(self.queries, student.spec)
+            samples = rebuild_samples(student, self.parent.predict, queries, labels, rng)
+        else:
+            samples = self._kept_samples[rng.permutation(len(self._kept_samples))]
         if not len(samples):
             return self.queries[:0]
         filler = None

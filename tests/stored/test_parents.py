@@ -1,0 +1,32 @@
+"""What an earlier release stored can be the parent of a run."""
+
+from __future__ import annotations
+
+import pandas as pd
+import pytest
+
+import fedkd
+from tests.stored import archives
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
+
+
+@pytest.mark.parametrize("release", archives.RELEASES)
+@pytest.mark.parametrize(
+    ("part", "name"), [("runs", "runs/dp"), ("students", "students/forest")], ids=["run", "student"]
+)
+def test_stored_student_gains_a_class(stored, tmp_path, part, name):
+    parent = stored(part) / name
+    old = pd.read_csv(stored("runs") / "north.csv")
+    new = old.assign(glucose=old.glucose + 200, outcome="diabetic")
+    overrides = {
+        "data.transfer.max_samples": 400,
+        "run.baselines": False,
+        "run.output_dir": str(tmp_path),
+    }
+    rows = pd.concat([old, new])
+    child = fedkd.fit([rows[::2], rows[1::2]], "outcome", parent=parent, overrides=overrides)
+    assert child.student.classes_.tolist() == ["diabetic", "ill", "well"]
+    assert child.student.score(new.drop(columns="outcome"), new.outcome) > 0.9
+    scores = child.comparison.loc["all sites", "old"]
+    assert scores.child >= scores.parent - 0.1
