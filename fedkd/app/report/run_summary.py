@@ -52,6 +52,7 @@ from fedkd.results.formatting import (
     format_number,
     join_words,
 )
+from fedkd.results.parent_scores import ALL_SITES, read_parent_scores
 from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
@@ -62,6 +63,7 @@ from fedkd.results.seed_result import (
 from fedkd.results.seed_warnings import describe_shortfall, one_per_code, warning_code
 
 ECE_WARNING_THRESHOLD = 0.1
+MAX_UPDATE_ROWS = 22  # ten sites and their total, with old and new classes
 MAX_PLACES = 4  # pairs of a host and a device
 _ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a client’s own"}
 
@@ -103,6 +105,7 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
     blocks = [
         "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
         *_tables(results, summary),
+        _format_update(results),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]
     return "\n\n".join(filter(None, blocks))
@@ -119,6 +122,22 @@ def _tables(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
     yield _format_scores(summary)
     if summary.sites:
         yield format_sites(summary.sites)
+
+
+def _format_update(results: Sequence[SeedResult]) -> str:
+    """Tabulate the accuracy of any parent beside the student's, on all sites and on each."""
+    scores = read_parent_scores([result.folder for result in results])
+    rows = [
+        [
+            f"{score.site}, {score.classes} classes",
+            f"{score.num_samples:,}",
+            format_number(score.parent) if score.classes == "old" else "",
+            format_number(score.child),
+        ]
+        for score in scores
+        if score.site == ALL_SITES or len(scores) <= MAX_UPDATE_ROWS
+    ]
+    return format_table(["accuracy", "samples", "parent", "child"], rows) if rows else ""
 
 
 def _format_scores(summary: Summary) -> str:

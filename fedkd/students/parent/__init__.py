@@ -2,5 +2,5 @@
 
 The parent is one more teacher, which the server runs at no cost to any privacy budget. Start at
 :mod:`.teacher`. :mod:`.experience` gives its weight, and :mod:`.replay` keeps what the new data
-lack. ``docs/site.md`` explains the method.
+lack. ``docs/train.md`` explains the method.
 """

@@ -22,12 +22,10 @@ from fedkd.models.hf.hub import locate
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
 from fedkd.models.spec import ModelSpec
-
 from fedkd.models.tabular.mlp_classifier import MLPClassifier
 from fedkd.models.tabular.network import TableNetwork
 from fedkd.models.vision.backbone import BackboneModel, is_backbone
 from fedkd.pipeline.fitting import StudentSetup
-
 
 _SCALE = "hidden.1.scale"  # of the hidden layers of a table network
 

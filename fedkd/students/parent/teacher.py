@@ -38,14 +38,14 @@ from fedkd.students.parent.start import inherit_weights, read_discriminant
 from fedkd.students.student_trainer import StudentTrainer
 
 # Limits on the replayed samples per query. While real rows correct the student, more would let two
-# synthetic distributions decide the boundary between old and new classes, most of all if the samples
-# were rebuilt. The final intercepts then give the rows that are gone their full weight.
+# synthetic distributions decide the boundary between old and new classes, most of all if one was
+# rebuilt. The final intercepts then give the rows that are gone their full weight.
 MAX_REPLAY_RATIO = 0.5
 MAX_REBUILT_RATIO = 0.1
 MAX_FINAL_RATIO = 2.0  # This and the next only bound the time.
 MAX_CALIBRATION_RATIO = 8.0
-# The exponent of the analytic prior correction. The replayed samples alone restore too little of the
-# prior, since real rows lie closer to the new classes. Together with all of it, they overshoot.
+# The exponent of the analytic prior correction. Replayed samples alone restore too little of the
+# prior, since real rows lie closer to the new classes. With all of the correction, they overshoot.
 PRIOR_CORRECTION = 0.5
 # In total variation. Another scaling of the inputs moves a start less, and other inputs far more.
 MAX_START_DISTANCE = 0.25
@@ -173,7 +173,7 @@ class Update:
         rows = self._choose_rows(len(probs), limit, only_gone=True)
         ratio = self._ratio(only_gone=True)
         if ratio > self._round_limit:
-            # By Bayes's rule, the odds of the old classes grow with the rows that the rounds lacked.
+            # By Bayes's rule, the old classes' odds grow with the rows that the rounds lacked.
             counts, _ = self.job.arrays(self.parent.class_names)
             old = counts[self.parent.classes].sum() / counts.sum()
             factors = np.ones(len(counts))
