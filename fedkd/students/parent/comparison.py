@@ -9,7 +9,6 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.files import read_arrays, write_json
 from fedkd.federation.ancestors import read_ancestors
-from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.comparison import compare_models
 from fedkd.pipeline.rounds import RoundsResult
 from fedkd.results.parent_scores import ALL_SITES
@@ -43,6 +42,10 @@ def compare_with_parent(
             f"{rounds.history[0].loss:.3f} (a distilled copy of it) to "
             f"{rounds.history[rounds.best].loss:.3f}."
         )
+    elif parent.run.folds.is_dir():
+        sentences.append(
+            "There is no test set to compare them on, and the parent may know the folds."
+        )
     else:
         sentences.append("The server has no test set or validation to compare them on.")
     if is_deployed:
@@ -61,14 +64,16 @@ def _compare_on_test_set(parent: Parent, after: Float64Array) -> str:
     is_known = run.deployment.is_file()  # No job trains on the server's test set.
     unseen = np.ones(len(labels), bool)
     if run.parent_overlap.is_file():
-        is_seen = read_arrays(run.parent_overlap)["test"]
-        is_known = not is_seen.all()
-        unseen = ~is_seen if is_known else unseen
+        is_known = True
+        unseen = ~read_arrays(run.parent_overlap)["test"]
+    if not unseen.any():
+        return "An earlier student has trained on every test sample, so they cannot be compared."
 
     hits = np.stack([before, after]).argmax(axis=2) == labels
-    sites = [truth["client"] == index for index in range(len(run.read_manifest().clients))]
+    names = list(run.read_manifest().clients)
+    sites = [truth["client"] == index for index in range(len(names))]
     records: list[dict[str, Any]] = []
-    for site, at_site in zip([ALL_SITES, *_site_names(run)], [unseen, *sites], strict=True):
+    for site, at_site in zip([ALL_SITES, *names], [unseen, *sites], strict=True):
         for classes, in_classes in (("old", is_old), ("new", ~is_old)):
             if count := int((rows := unseen & at_site & in_classes).sum()):
                 scores = dict(zip(("parent", "child"), hits[:, rows].mean(axis=1), strict=True))
@@ -85,7 +90,3 @@ def _compare_on_test_set(parent: Parent, after: Float64Array) -> str:
             "and which the run's other scores include."
         )
     return text
-
-
-def _site_names(run: RunDirectory) -> list[str]:
-    return list(run.read_manifest().clients)

@@ -7,7 +7,8 @@ generative replay (Shin et al., 2017). They stay on the server.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
 
 import numpy as np
 
@@ -20,13 +21,23 @@ from fedkd.students.student_trainer import StudentTrainer
 
 @dataclass(frozen=True)
 class _PaddedPredictions(TeacherPredictions):
-    """Soft labels that end with replayed samples, which no client's teacher has seen."""
+    """Soft labels that end with replayed samples, which no client's teacher has seen.
+
+    Attributes:
+        follow_ups: The name under which the teachers have answered each follow-up, by its own.
+    """
+
+    follow_ups: Mapping[str, str] = field(default_factory=dict, kw_only=True)
 
     def follow_up(self, teacher_index: int, name: str) -> GenericArray:
-        """Return a teacher's response, with NaN for the replayed samples."""
-        response = super().follow_up(teacher_index, name)
+        """Return a teacher's response, with uniform subclasses or no embedding for replay."""
+        response = super().follow_up(teacher_index, self.follow_ups.get(name, name))
         widths = [(0, self.num_samples - len(response))] + [(0, 0)] * (response.ndim - 1)
-        return np.pad(response, widths, constant_values=np.nan)
+        return np.pad(
+            response,
+            widths,
+            constant_values=1 / response.shape[2] if response.ndim == 3 else np.nan,
+        )
 
 
 @dataclass(frozen=True)
@@ -48,10 +59,16 @@ class Replay:
             trainer, transfer=transfer, fit_inputs=fit_inputs, num_replayed=len(self.samples)
         )
 
-    def extend_targets(self, view: TeacherPredictions, probs: Float64Array) -> TeacherPredictions:
+    def extend_targets(
+        self,
+        view: TeacherPredictions,
+        probs: Float64Array,
+        follow_ups: Mapping[str, str] | None = None,
+    ) -> TeacherPredictions:
         """Give a view the soft labels of the queries and then these samples, (count, classes)."""
         if len(self.samples):
-            view = _PaddedPredictions(**{f.name: getattr(view, f.name) for f in fields(view)})
+            values = {item.name: getattr(view, item.name) for item in fields(view)}
+            view = _PaddedPredictions(**values, follow_ups=follow_ups or {})
             view = replace(
                 view, num_samples=len(probs), num_augmented=0, odds=None, class_scales=None
             )

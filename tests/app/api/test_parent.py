@@ -44,15 +44,14 @@ def texts(classes, size, seed=0):
     )
 
 
+def settings(folder):
+    return {"data.transfer.max_samples": 600, "run.baselines": False, "run.output_dir": str(folder)}
+
+
 def fit(rows, folder, overrides=None, **arguments):
-    settings = {
-        "data.transfer.max_samples": 600,
-        "run.baselines": False,
-        "run.output_dir": str(folder),
-    }
     arguments = {"algorithm": {"rounds": 2}, "progress": False} | arguments
     sites = {"north": rows[::2], "south": rows[1::2]}
-    return fedkd.fit(sites, "label", overrides=settings | (overrides or {}), **arguments)
+    return fedkd.fit(sites, "label", overrides=settings(folder) | (overrides or {}), **arguments)
 
 
 def recalls(student, rows):
@@ -120,6 +119,53 @@ def test_texts_keep_the_words_that_the_new_sites_lack(tmp_path, is_saved):
     assert min(recalls(child.student, texts("abc", 150, 9)).values()) > 0.85
 
 
+@pytest.mark.parametrize(("epsilon", "is_saved"), [(None, True), (8, False)])
+def test_images_keep_a_class_that_the_new_sites_lack(tmp_path, epsilon, is_saved):
+    from tests.models.tiny_backbone import save_checkpoint
+
+    def images(channels, size, seed):
+        rng = np.random.default_rng(seed)
+        labels = rng.choice(channels, size)
+        pixels = rng.integers(0, 100, (size, 16, 16, 3), np.uint8)
+        pixels[np.arange(size), ..., labels] += 150
+        return pixels, labels
+
+    def train(channels, name="resnet", **arguments):
+        model = {"model": "backbone", "name": str(tmp_path / name)}
+        sites = [images(channels, 150, seed) for seed in range(2)]
+        return fedkd.fit(
+            sites,
+            student=model,
+            teachers=model,
+            epsilon=epsilon,
+            overrides=settings(tmp_path),
+            **arguments,
+        )
+
+    save_checkpoint(tmp_path / "resnet")
+    save_checkpoint(tmp_path / "other", seed=1)
+    parent = train([0, 2])
+    child = train([1, 2], parent=parent.student if is_saved else parent)
+    assert child.student.score(*images([0, 1, 2], 90, 9)) > 0.9
+    with raises((FedkdError, ValueError), code="parent_mismatch", key="student.model"):
+        train([1, 2], "other", parent=parent)
+
+
+@pytest.mark.parametrize("is_combined", [False, True])
+def test_encoders_keep_a_class_that_the_new_sites_lack(tmp_path, is_combined):
+    from tests.tiny_bert import write_tiny_bert
+
+    name = write_tiny_bert(tmp_path / "bert", texts("abc", 99).text.tolist(), initializer_range=0.2)
+    frozen = {"model": "encoder", "name": name}
+    models = {"student": frozen, "teachers": frozen, "epsilon": 8, "algorithm": None}
+    if is_combined:
+        models = {"student": {"model": "bow", "encoder": name}}
+    parent = fit(texts("bc", 600), tmp_path, **models)
+    child = fit(texts("ab", 600, 1), tmp_path, parent=parent, **models)
+    test = texts("c", 100, 9)
+    assert recalls(child.student, test)["c"] > recalls(parent.student, test)["c"] - 0.3 > 0.3
+
+
 @pytest.mark.parametrize("epsilon", [None, 3])
 def test_gained_column_and_category_count_despite_a_heavy_parent(tmp_path, epsilon):
     def rows(size, seed, wards):
@@ -156,7 +202,12 @@ def test_private_child_keeps_a_class_that_its_sites_lack(tmp_path):
 
 @pytest.mark.parametrize(
     "arguments",
-    [{"algorithm": "one-shot"}, {"method": ["kd", "lelp"]}, {"cv": 2}, {"student": "sklearn"}],
+    [
+        {"algorithm": "one-shot"},
+        {"method": ["kd", "lelp"]},
+        {"cv": 2},
+        {"student": "sklearn", "algorithm": None},
+    ],
     ids=str,
 )
 def test_other_routes_keep_a_missing_class(first, tmp_path, arguments):
@@ -170,7 +221,7 @@ def test_other_routes_keep_a_missing_class(first, tmp_path, arguments):
     [
         (texts("bce", 200), {}, "data.input_type"),
         (table("bce", 200).drop(columns="near_a"), {}, "data.input_columns"),
-        (table("bce", 200).assign(near_a=["x", "y"] * 100), {}, "data.schema"),
+        (table("bce", 200).assign(near_a=["x", "y"] * 100), {}, "schema"),
         (table("bce", 200), {"labels.keep": ["b", "c"]}, "labels.keep"),
     ],
     ids=["input type", "column gone", "column type", "class dropped"],
