@@ -12,7 +12,7 @@ from fedkd.federation.ancestors import read_ancestors
 from fedkd.metrics.comparison import compare_models
 from fedkd.pipeline.rounds import RoundsResult
 from fedkd.results.parent_scores import ALL_SITES
-from fedkd.students.parent.teacher import Parent
+from fedkd.students.parent.student import Parent
 
 
 def compare_with_parent(

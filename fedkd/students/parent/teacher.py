@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple, Self
+from typing import NamedTuple
 
 import numpy as np
 
@@ -21,20 +21,15 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.table import TableRows
-from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators.base import inverse_cdf
-from fedkd.models import Classifier
 from fedkd.models.combined import CombinedClassifier
-from fedkd.models.determinism import single_thread
-from fedkd.models.training.trainer import predict_proba
-from fedkd.pipeline.fitting import StudentSetup
-from fedkd.pipeline.student import MAX_VERIFIED_SAMPLES
 from fedkd.students.parent.columns import conform, gained_features
 from fedkd.students.parent.experience import Experience
 from fedkd.students.parent.rebuild import rebuild_samples
 from fedkd.students.parent.replay import Replay
-from fedkd.students.parent.start import inherit_weights, read_discriminant
+from fedkd.students.parent.start import read_discriminant
+from fedkd.students.parent.student import Parent
 from fedkd.students.student_trainer import StudentTrainer
 
 # Limits on the replayed samples per query. While real rows correct the student, more would let two
@@ -47,59 +42,7 @@ MAX_CALIBRATION_RATIO = 8.0
 # The exponent of the analytic prior correction. Replayed samples alone restore too little of the
 # prior, since real rows lie closer to the new classes. With all of the correction, they overshoot.
 PRIOR_CORRECTION = 0.5
-# In total variation. Another scaling of the inputs moves a start less, and other inputs far more.
-MAX_START_DISTANCE = 0.25
 Opinion = Callable[[Inputs], Float64Array]  # the new job's probabilities for any samples
-
-
-@dataclass(frozen=True)
-class Parent:
-    """A run's earlier student.
-
-    Attributes:
-        run: The new run, which has a copy of it.
-        student: The earlier student.
-        class_names: The new run's classes, which include all of the parent's.
-    """
-
-    run: RunDirectory
-    student: TrainedClassifier
-    class_names: Sequence[str]
-
-    @classmethod
-    def load(cls, run: RunDirectory, class_names: Sequence[str]) -> Self | None:
-        """Load the parent of a run, if it has one."""
-        if not run.parent_student.is_dir():
-            return None
-        return cls(run, TrainedClassifier.load(run.parent_student, run.cache.root), class_names)
-
-    @cached_property
-    def classes(self) -> Int64Array:
-        """The new index of each of the parent's classes, shape (num_old_classes,)."""
-        return np.array([self.class_names.index(name) for name in self.student.class_names])
-
-    @property
-    def positive(self) -> int:
-        """The new index of the parent's positive class."""
-        return int(self.classes[self.student.rule.positive])
-
-    @single_thread()
-    def predict(self, samples: Inputs) -> Float64Array:
-        """Return the probabilities of its own classes, shape (num_samples, num_old_classes)."""
-        return predict_proba(self.student.model, conform(samples, self.student.spec))
-
-    @single_thread()
-    def warm_start(self, setup: StudentSetup, queries: Inputs) -> Classifier | None:
-        """Return a new student with the parent's weights, if they mean about the same there."""
-        if setup.init_from is not None or not setup.model.uses_gradients:
-            return None
-        student = inherit_weights(self.student.model, setup, self.classes)
-        if student is None:
-            return None
-        samples = queries[:MAX_VERIFIED_SAMPLES]
-        probs = smooth_probs(predict_proba(student, samples)[:, self.classes])
-        distance = np.abs(probs - self.predict(samples)).sum(axis=1).mean() / 2
-        return student if distance < MAX_START_DISTANCE else None
 
 
 class Targets(NamedTuple):
@@ -180,10 +123,6 @@ class Update:
             factors[self.parent.classes] = (old + ratio) / (old + self._round_limit)
             probs = smooth_probs(probs, factors**PRIOR_CORRECTION)
         return self._targets(probs, rows)
-
-    @property
-    def _round_limit(self) -> float:
-        return MAX_REBUILT_RATIO if self._kept_samples is None else MAX_REPLAY_RATIO
 
     def pooled_targets(self, probs: Float64Array, opinion: Opinion | None) -> Targets:
         """Return the targets of a job without such rounds, as under DP, given its own model."""
@@ -276,17 +215,16 @@ class Update:
         old = smooth_probs(probs)[:, self.parent.classes]
         # A query of a new class says nothing about the odds among the old ones.
         mass = old.sum(axis=1)
-        coverage = 1 - self._shrunk_away
+        counts, _ = self.job.arrays(self.parent.student.class_names)
+        coverage = counts / (1 + counts)
         targets = np.log(old) - np.average(np.log(old), axis=1, weights=coverage, keepdims=True)
         design = np.hstack([self._gained, self._logits, np.ones((len(old), 1))])
         gram = (design.T * mass) @ design + np.eye(design.shape[1])
         return np.asarray(np.linalg.solve(gram, (design.T * mass) @ targets)[:dim] * coverage)
 
     @property
-    def _shrunk_away(self) -> Float64Array:
-        """Nearly 1 for an old class of which the job has no samples, and otherwise nearly 0."""
-        now, _ = self.job.arrays(self.parent.student.class_names)
-        return np.asarray(1 / (1 + now))
+    def _round_limit(self) -> float:
+        return MAX_REBUILT_RATIO if self._kept_samples is None else MAX_REPLAY_RATIO
 
     def _choose_rows(self, num_rows: int, limit: float, *, only_gone: bool) -> Int64Array:
         """Select the samples to replay beside ``num_rows`` queries, at most ``limit`` for each."""
@@ -361,8 +299,8 @@ class Update:
         share = min(sum(self.job.counts.values()) / max(sum(after.counts.values()), 1), 1)
         size = max(len(self.queries), len(self._memory))
         gone = np.flatnonzero(self._is_gone)[: round((1 - share) * size)]
-        count = round(len(gone) * share / (1 - share)) if len(gone) else size
-        rows = make_rng(self.seed, "server", 0, "memory").permutation(len(self.queries))[:count]
+        rng = make_rng(self.seed, "server", 0, "memory")
+        rows = rng.permutation(len(self.queries))[: round(share * size)]
         write_dataset(run.memory, self.queries[rows].concat([self._memory[gone]]), compact=True)
 
 
