@@ -1,7 +1,7 @@
 """Make samples like a parent's from the saved student alone, by model inversion.
 
-They start as a pool without any classes: cells from the summary that a table's student keeps, or
-else the parts of the new queries. The parent then selects the parts that speak for each class.
+A table's cells come from the summary that its student keeps, and words from the new queries. The
+parent then selects those that speak for each class. Embeddings are moved along its weights.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from fedkd.generators.texts import MAX_QUERY_WORDS, MAX_VOCABULARY, draw_texts
 
 Predict = Callable[[Inputs], Float64Array]
 
+RANK_TOLERANCE = 1e-3  # Relatively smaller singular values are errors of the linear fit.
 NUM_SELECTIONS = 4  # Later ones change little, since the parent is then sure of most samples.
 
 
@@ -34,6 +35,8 @@ def rebuild_samples(
     predict: Predict,
     queries: Inputs,
     labels: Int64Array,
+    *,
+    old_mass: Float64Array,
     rng: np.random.Generator,
 ) -> Inputs:
     """Return a sample for each label, or none if the inputs have no parts to recombine.
@@ -43,20 +46,42 @@ def rebuild_samples(
         predict: Returns its probabilities, shape (num_samples, num_classes).
         queries: The new queries, as the parent reads them.
         labels: Indices of the parent's classes, shape (num_samples,).
+        old_mass: The probability that each query is of one of those, shape (num_queries,).
         rng: The source of randomness.
     """
     if isinstance(queries, TableRows):
         return _rebuild_rows(parent, predict, queries, labels, rng)
     if isinstance(queries, Embedded):
-        pool = queries.vectors[rng.integers(len(queries), size=len(labels))]
-
-        def embedded(columns: list[AnyArray]) -> Inputs:
-            return replace(queries, vectors=np.column_stack(columns))
-
-        return _select(list(pool.T), embedded, predict, labels, rng)
+        return _move_embeddings(predict, queries, labels, old_mass, rng)
     if type(queries) is Texts:
         return _rebuild_texts(predict, queries, labels, rng)
     return queries[:0]
+
+
+def _move_embeddings(
+    predict: Predict,
+    queries: Embedded,
+    labels: Int64Array,
+    old_mass: Float64Array,
+    rng: np.random.Generator,
+) -> Embedded:
+    """Move queries of old classes the shortest way, until the parent is as sure of another class.
+
+    A head is nearly linear, so its weights point toward classes that no query resembles.
+    """
+    logits = np.log(predict(queries).clip(np.finfo(np.float32).tiny))
+    logits -= logits.mean(axis=1, keepdims=True)
+    vectors = queries.vectors.astype(np.float64)
+    centered = vectors - vectors.mean(axis=0)
+    weights = np.linalg.lstsq(centered, logits, rcond=RANK_TOLERANCE)[0]
+    rows = inverse_cdf(old_mass, rng.random(len(labels)))
+    before = logits[rows]
+    after = before.copy()
+    samples = np.arange(len(rows))
+    after[samples, before.argmax(axis=1)] = before[samples, labels]
+    after[samples, labels] = before.max(axis=1)
+    moved = vectors[rows] + (after - before) @ np.linalg.pinv(weights, rcond=RANK_TOLERANCE)
+    return replace(queries, vectors=moved.astype(np.float32))
 
 
 def _select(

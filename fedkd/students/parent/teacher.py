@@ -258,7 +258,10 @@ class Update:
             counts, _ = self.before.arrays(student.class_names)
             labels = inverse_cdf(counts, rng.random(len(self.queries)))
             queries = conform(self.queries, student.spec)
-            samples = rebuild_samples(student, self.parent.predict, queries, labels, rng)
+            mass = self.first_probs[:, self.parent.classes].sum(axis=1)
+            samples = rebuild_samples(
+                student, self.parent.predict, queries, labels, old_mass=mass, rng=rng
+            )
         else:
             samples = self._kept_samples[rng.permutation(len(self._kept_samples))]
         if not len(samples):
