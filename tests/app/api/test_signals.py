@@ -248,7 +248,7 @@ def test_guide_prints_documented_output(monkeypatch, capsys):
 
     def quick_fit(*args, overrides=None, **options):
         quick = {"algorithm.rounds": 1, "run.baselines": False}
-        size = {} if overrides else {"data.transfer.max_samples": 200}
+        size = {} if "public" in options else {"data.transfer.max_samples": 200}
         return fit(*args, overrides=quick | size | (overrides or {}), **options)
 
     monkeypatch.setattr(fedkd, "fit", quick_fit)
