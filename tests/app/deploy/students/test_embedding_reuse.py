@@ -1,4 +1,4 @@
-"""Personalization embeds no image twice, whatever the batch sizes of its models."""
+"""Personalization embeds no sample twice, whatever the batch sizes of its models."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 import fedkd
 from fedkd._utils.file_hashes import hash_directory
 from fedkd.app.deploy.students.personalize import find_client, personalize_client
+from fedkd.models.hf.sentence_encoder import SentenceEncoder
 from fedkd.models.vision import backbone
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import WORDS, configure, deploy_reviews
@@ -62,3 +63,22 @@ def test_deployed_client_embeds_only_what_its_job_has_not(model, embedded, tmp_p
     assert personalized.blend.intercept
     assert embedded == []
     assert hash_directory(client, "state") == state
+
+
+@pytest.mark.slow
+def test_simulated_sites_are_personalized_on_the_runs_embeddings(tiny_bert, tmp_path, monkeypatch):
+    embedded = []
+    embed = SentenceEncoder.embed_fixed_shapes
+
+    def record(self, texts, tokens):
+        embedded.extend(texts)
+        return embed(self, texts, tokens)
+
+    monkeypatch.setattr(SentenceEncoder, "embed_fixed_shapes", record)
+    texts = [f"review {index} is {label}" for index, label in enumerate(LABELS)]
+    sites = [(texts[part], LABELS[part]) for part in (slice(60), slice(60, None))]
+    model = {"model": "encoder", "name": str(tiny_bert)}
+    overrides = {"run.output_dir": str(tmp_path), "algorithm.rounds": 1}
+    result = fedkd.fit(sites, student=model, teachers=model, overrides=overrides)
+    assert len(result.sites) == 2
+    assert sorted(text for text in embedded if text in texts) == sorted(texts)
