@@ -30,8 +30,8 @@ DRAFTED_SCHEMA = (
 )
 
 UNPROTECTED_SERVER_DATA = Notice(
-    "ε does not cover the server’s labeled samples. The student, and what the server sends to the "
-    "clients, can reveal them.",
+    "ε does not cover the server’s labeled samples, or those behind its saved model. The student, "
+    "and what the server sends to the clients, can reveal them.",
     code="unprotected_server_data",
 )
 
