@@ -13,6 +13,7 @@ from fedkd.models.vision import backbone
 from tests.app.deploy.jobs import run_job, submit
 from tests.app.deploy.reviews import WORDS, configure, deploy_reviews
 from tests.models.tiny_backbone import save_checkpoint
+from tests.tiny_bert import write_tiny_bert
 
 PIXELS = np.random.default_rng(0).integers(0, 255, (120, 8, 8, 3), np.uint8)
 LABELS = np.array([*WORDS] * 60)
@@ -66,7 +67,7 @@ def test_deployed_client_embeds_only_what_its_job_has_not(model, embedded, tmp_p
 
 
 @pytest.mark.slow
-def test_simulated_sites_are_personalized_on_the_runs_embeddings(tiny_bert, tmp_path, monkeypatch):
+def test_simulated_sites_are_personalized_on_the_runs_embeddings(tmp_path, monkeypatch):
     embedded = []
     embed = SentenceEncoder.embed_fixed_shapes
 
@@ -77,7 +78,7 @@ def test_simulated_sites_are_personalized_on_the_runs_embeddings(tiny_bert, tmp_
     monkeypatch.setattr(SentenceEncoder, "embed_fixed_shapes", record)
     texts = [f"review {index} is {label}" for index, label in enumerate(LABELS)]
     sites = [(texts[part], LABELS[part]) for part in (slice(60), slice(60, None))]
-    model = {"model": "encoder", "name": str(tiny_bert)}
+    model = {"model": "encoder", "name": str(write_tiny_bert(tmp_path / "bert"))}
     overrides = {"run.output_dir": str(tmp_path), "algorithm.rounds": 1}
     result = fedkd.fit(sites, student=model, teachers=model, overrides=overrides)
     assert len(result.sites) == 2
