@@ -210,7 +210,11 @@ def _drafted_schema(
 
     data = settings["data"]
     has_backbone = settings["student"].get("model") == "backbone"
-    schema = draft_data_schema(profile, tables, has_backbone=has_backbone)
+    # Under `--share`, a table's ranges and categories come from its public rows.
+    is_public = "allow" in settings.get("privacy", {}) and "source" in data.get("transfer", {})
+    schema = None
+    if not (is_public and profile.inputs.name == "table"):
+        schema = draft_data_schema(profile, tables, has_backbone=has_backbone)
     if schema is None:
         yield None
         return

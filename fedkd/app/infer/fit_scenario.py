@@ -69,6 +69,7 @@ def infer_scenario(
     min_document_frequency: int = 1,
     has_backbone: bool = False,
     needs_network: bool = False,
+    has_public_ranges: bool = False,
     parent: Inheritance = NO_PARENT,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
@@ -84,6 +85,7 @@ def infer_scenario(
         min_document_frequency: The privacy setting, which a drafted schema obeys.
         has_backbone: Whether the user's models are backbones, which decide the size of images.
         needs_network: Whether the teachers must be networks, as for embeddings or DP-SGD.
+        has_public_ranges: Whether a table's ranges and categories must come from public rows.
         parent: The columns and classes of any earlier student, which the new one keeps.
 
     Raises:
@@ -136,7 +138,7 @@ def infer_scenario(
     inferred = classifier_settings(profile, order or {}, len(clients), needs_network=needs_network)
     settings = {"name": "fit", **inferred}
     draft = None
-    if not schema:
+    if not (schema or (has_public_ranges and profile.inputs.name == "table")):
         parts = list(tables.values())
         draft = draft_data_schema(profile, parts, min_document_frequency, has_backbone=has_backbone)
         draft = draft and extend_draft(draft, parent.schema)

@@ -97,6 +97,24 @@ def test_share_gives_the_student_of_its_allow_list(share, allow, method, kinds):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("interface", ["fit", "init"])
+def test_public_rows_give_a_tables_ranges_and_categories(interface):
+    for seed, name in enumerate(SITES):
+        table(60, seed).assign(ward=["secretward", "open"] * 30).to_csv(name, index=False)
+    public = table(90, 9).drop(columns="label").assign(ward=["open", "other"] * 45)
+    public.to_csv("public.csv", index=False)
+    if interface == "fit":
+        result = fedkd.fit(SITES, public="public.csv", share="probabilities", overrides=BRIEF)
+    else:
+        run_cli("init", *SITES, "a.toml", "--public", "public.csv", "--share", "probabilities")
+        result = fedkd.run("a.toml", BRIEF)
+    assert result.metrics.accuracy.iloc[0] > 0.8
+    assert not read_result(result.seeds[0]).has_drafted_schema
+    result.student.save("student")
+    assert not [file for file in Path("student").iterdir() if b"secretward" in file.read_bytes()]
+
+
+@pytest.mark.slow
 def test_topics_use_public_words_and_release_only_distributions():
     texts = pd.read_csv("public.csv").text
     result = fedkd.fit(SITES, public=texts, share="probabilities", topics=3, n_jobs=1)

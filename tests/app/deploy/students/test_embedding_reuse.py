@@ -78,7 +78,7 @@ def test_simulated_sites_are_personalized_on_the_runs_embeddings(tmp_path, monke
     monkeypatch.setattr(SentenceEncoder, "embed_fixed_shapes", record)
     texts = [f"review {index} is {label}" for index, label in enumerate(LABELS)]
     sites = [(texts[part], LABELS[part]) for part in (slice(60), slice(60, None))]
-    model = {"model": "encoder", "name": str(write_tiny_bert(tmp_path / "bert"))}
+    model = {"model": "encoder", "name": write_tiny_bert(tmp_path / "bert", texts)}
     overrides = {"run.output_dir": str(tmp_path), "algorithm.rounds": 1}
     result = fedkd.fit(sites, student=model, teachers=model, overrides=overrides)
     assert len(result.sites) == 2
