@@ -65,7 +65,7 @@ def _compare_on_test_set(parent: Parent, after: Float64Array) -> str:
     unseen = np.ones(len(labels), bool)
     if run.parent_overlap.is_file():
         is_known = True
-        unseen = ~read_arrays(run.parent_overlap)["test"]
+        unseen = ~read_arrays(run.parent_overlap)["test"].astype(bool)
     if not unseen.any():
         return "An earlier student has trained on every test sample, so they cannot be compared."
 

@@ -53,6 +53,8 @@ def inherit_weights(
             texts = setup.transfer if setup.fit_inputs is None else setup.fit_inputs
             return replace(student, features=parent.features, module=module).extend_vocab(texts)
         if isinstance(student, MLPClassifier) and isinstance(parent.module, TableNetwork):
+            if not isinstance(student.module, TableNetwork):
+                return None
             # The parent keeps its own numeric embeddings, which were sized for other rows.
             like = student.module.saved_weights()
             if like[_SCALE] > 2 * parent.module.state_dict()[_SCALE]:
