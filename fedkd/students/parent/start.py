@@ -23,7 +23,7 @@ from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import read_metadata
 from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.mlp_classifier import MLPClassifier
-from fedkd.models.tabular.network import TableNetwork
+from fedkd.models.tabular.network import LINEAR_SCALE, TableNetwork
 from fedkd.models.vision.backbone import BackboneModel, is_backbone
 from fedkd.pipeline.fitting import StudentSetup
 
@@ -61,11 +61,17 @@ def inherit_weights(
                 return None  # Few rows have left the parent nearly linear, and it would stay so.
             like |= {name: like[name][:0] for name in BIN_TENSORS}  # Their number may differ.
             weights = _widen(parent.module.saved_weights(), like, classes, size)
+            # Each new class reads its own unit of the linear path, without which it learns slowly.
+            added = np.setdiff1d(np.arange(size), classes)
+            if size <= student.module.hidden_sizes[-1]:
+                weights["out.weight"][added, np.arange(len(classes), size)] = 1 / LINEAR_SCALE
+            elif len(added):
+                return None
             sizes = student.encoder, student.module.hidden_sizes, size
             return replace(student, module=parent.module.restore(*sizes, weights))
         like = student.module.state_dict()
         student.module.load_state_dict(_widen(parent.module.state_dict(), like, classes, size))
-    except (RuntimeError, ValueError):
+    except (IndexError, RuntimeError, ValueError):
         return None
     return student
 

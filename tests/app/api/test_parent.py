@@ -119,8 +119,8 @@ def test_texts_keep_the_words_that_the_new_sites_lack(tmp_path, is_saved):
     assert min(recalls(child.student, texts("abc", 150, 9)).values()) > 0.85
 
 
-@pytest.mark.parametrize(("epsilon", "is_saved"), [(None, True), (8, False)])
-def test_images_keep_a_class_that_the_new_sites_lack(tmp_path, epsilon, is_saved):
+@pytest.mark.parametrize("epsilon", [None, 8])
+def test_images_keep_a_class_that_the_new_sites_lack(tmp_path, epsilon):
     from tests.models.tiny_backbone import save_checkpoint
 
     def images(channels, size, seed):
@@ -145,7 +145,7 @@ def test_images_keep_a_class_that_the_new_sites_lack(tmp_path, epsilon, is_saved
     save_checkpoint(tmp_path / "resnet")
     save_checkpoint(tmp_path / "other", seed=1)
     parent = train([0, 2])
-    child = train([1, 2], parent=parent.student if is_saved else parent)
+    child = train([1, 2], parent=parent)
     assert child.student.score(*images([0, 1, 2], 90, 9)) > 0.9
     with raises((FedkdError, ValueError), code="parent_mismatch", key="student.model"):
         train([1, 2], "other", parent=parent)

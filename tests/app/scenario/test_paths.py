@@ -55,6 +55,7 @@ def write(changes=None):
         ("data.transfer.source", "x.py"),
         ("server.source", "x.py"),
         ("server.model_path", "x.py"),
+        ("run.parent", "x.py"),
         ("labels.matrix", "x.py"),
         ("labels.encoder", "x.py"),
         ("plugins", ["x.py"]),
