@@ -53,27 +53,35 @@ def inherit_weights(
             texts = setup.transfer if setup.fit_inputs is None else setup.fit_inputs
             return replace(student, features=parent.features, module=module).extend_vocab(texts)
         if isinstance(student, MLPClassifier) and isinstance(parent.module, TableNetwork):
-            if not isinstance(student.module, TableNetwork):
-                return None
-            # The parent keeps its own numeric embeddings, which were sized for other rows.
-            like = student.module.saved_weights()
-            if like[_SCALE] > 2 * parent.module.state_dict()[_SCALE]:
-                return None  # Few rows have left the parent nearly linear, and it would stay so.
-            like |= {name: like[name][:0] for name in BIN_TENSORS}  # Their number may differ.
-            weights = _widen(parent.module.saved_weights(), like, classes, size)
-            # Each new class reads its own unit of the linear path, without which it learns slowly.
-            added = np.setdiff1d(np.arange(size), classes)
-            if size <= student.module.hidden_sizes[-1]:
-                weights["out.weight"][added, np.arange(len(classes), size)] = 1 / LINEAR_SCALE
-            elif len(added):
-                return None
-            sizes = student.encoder, student.module.hidden_sizes, size
-            return replace(student, module=parent.module.restore(*sizes, weights))
+            return _inherit_network(parent.module, student, classes)
         like = student.module.state_dict()
         student.module.load_state_dict(_widen(parent.module.state_dict(), like, classes, size))
     except (IndexError, RuntimeError, ValueError):
         return None
     return student
+
+
+def _inherit_network(
+    parent: TableNetwork, student: MLPClassifier, classes: Int64Array
+) -> MLPClassifier | None:
+    """Give a table's student the parent's network, or raise ``RuntimeError`` for other shapes."""
+    size = student.num_classes
+    if not isinstance(student.module, TableNetwork):
+        return None
+    # The parent keeps its own numeric embeddings, which were sized for other rows.
+    like = student.module.saved_weights()
+    if like[_SCALE] > 2 * parent.state_dict()[_SCALE]:
+        return None  # Few rows have left the parent nearly linear, and it would stay so.
+    like |= {name: like[name][:0] for name in BIN_TENSORS}  # Their number may differ.
+    weights = _widen(parent.saved_weights(), like, classes, size)
+    # Each new class reads its own unit of the linear path, without which it learns slowly.
+    added = np.setdiff1d(np.arange(size), classes)
+    if size <= student.module.hidden_sizes[-1]:
+        weights["out.weight"][added, np.arange(len(classes), size)] = 1 / LINEAR_SCALE
+    elif len(added):
+        return None
+    sizes = student.encoder, student.module.hidden_sizes, size
+    return replace(student, module=parent.restore(*sizes, weights))
 
 
 def read_discriminant(parent: CombinedClassifier) -> Float64Array:

@@ -12,6 +12,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import Classifier
@@ -67,6 +68,9 @@ class Parent:
         """Return a new student with the parent's weights, if they mean about the same there."""
         if setup.init_from is not None or not setup.model.uses_gradients:
             return None
+        adds_classes = len(self.classes) < len(self.class_names)
+        if adds_classes and isinstance(queries, TableRows) and self.run.parent_samples.is_file():
+            return None  # A new network learns them sooner, and the rest from the parent's samples.
         student = inherit_weights(self.student.model, setup, self.classes)
         if student is None:
             return None
