@@ -67,15 +67,19 @@ def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]
     return names, not all_numeric(names)
 
 
-def resolve_rename(sources: Sequence[Source], rename: Mapping[str, str]) -> dict[str, str]:
+def resolve_rename(
+    sources: Sequence[Source], rename: Mapping[str, str], inherited: Collection[str] = ()
+) -> dict[str, str]:
     """Match the keys of ``labels.rename`` to class names, or raise :class:`DataError`.
 
-    A class that sources spell in different letter cases gets the name that most of them give it.
+    A class that sources spell in different letter cases gets the name that most of them give it,
+    unless it keeps the one that it has ``inherited`` from a parent.
     """
     by_source = list(map(get_class_names, sources))
     names = sorted(set[str]().union(*by_source))
     given = {_find_name("rename", old, names): new for old, new in rename.items()}
-    implied = {old: given.get(new, new) for old, new in merge_letter_cases(by_source).items()}
+    merged = merge_letter_cases(by_source, inherited)
+    implied = {old: given.get(new, new) for old, new in merged.items()}
     return implied | given
 
 

@@ -12,6 +12,8 @@ from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd.errors import Notice
 from fedkd.metrics.additive import MAX_NLL
 
+MIN_PEOPLE = 20  # for a verdict. Losses are too skewed for a t-test of fewer.
+
 
 def compare_models(
     before: Float64Array,
@@ -34,9 +36,9 @@ def compare_models(
         is_unseen: Whether it is known that the earlier model has not trained on the samples.
 
     Example:
-        >>> before = np.full((3, 2), 0.5)
-        >>> after = np.array([[0.9, 0.1], [0.2, 0.8], [0.1, 0.9]])
-        >>> compare_models(before, after, np.array([0, 1, 1])).details["verdict"]
+        >>> before = np.full((30, 2), 0.5)
+        >>> after = np.array([[0.9, 0.1], [0.2, 0.8], [0.1, 0.9]] * 10)
+        >>> compare_models(before, after, np.array([0, 1, 1] * 10)).details["verdict"]
         'better'
     """
     is_old = np.isin(y_true, np.arange(after.shape[1]) if old_classes is None else old_classes)
@@ -67,7 +69,8 @@ def _compare(
     people = np.unique(groups, return_inverse=True)[1]
     changes = np.bincount(people, losses[1] - losses[0])
     verdict = "no clear difference"
-    if np.ptp(changes) and scipy.stats.ttest_1samp(changes, 0).pvalue < 0.05:
+    can_test = len(changes) >= MIN_PEOPLE and np.ptp(changes)
+    if can_test and scipy.stats.ttest_1samp(changes, 0).pvalue < 0.05:
         verdict = "better" if changes.sum() < 0 else "worse"
 
     accuracy = (probs.argmax(axis=2) == y_true).mean(axis=1).tolist()

@@ -294,6 +294,7 @@ def _load_federation(
         federation = draft_missing_domains(federation, scenario, parent.schema if parent else None)
     check_table_size(scenario, federation)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
+    notes += tuple(parent.check_guarantee(scenario) if parent else ())
     federation = replace(federation, warnings=(*federation.warnings, *notes))
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 

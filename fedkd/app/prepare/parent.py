@@ -29,7 +29,13 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset, write_dataset
 from fedkd.data.types.table import to_data_schema
-from fedkd.federation.ancestors import Ancestor, read_ancestors, write_ancestors
+from fedkd.errors import Notice
+from fedkd.federation.ancestors import (
+    Ancestor,
+    read_ancestors,
+    unprotected_clients,
+    write_ancestors,
+)
 from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators.hashed_texts import HashedTextKind
@@ -132,6 +138,17 @@ class SavedParent:
             raise parent_error(message, "labels.keep", lost, hint)
         self._check_queries(scenario)
         TrainedClassifier.load(self.student)  # Fail before any client has spent its budget.
+
+    def check_guarantee(self, scenario: Scenario) -> list[Notice]:
+        """Warn if a run has DP, but its student will inherit releases that had none."""
+        if not (scenario.plan.privacy.uses_dp and unprotected_clients(self.ancestors)):
+            return []
+        text = (
+            "The parent has learned from releases without DP, so the new student will have no "
+            "guarantee. Epsilon only covers what the sites send in this run. For a student with a "
+            f"guarantee, use a parent with DP, {_OMIT}"
+        )
+        return [Notice(text, code="parent_without_dp")]
 
     def _check_inputs(self, new: InputSpec) -> None:
         """Raise :class:`ScenarioError` for another input type, or a column that it cannot read."""

@@ -84,7 +84,10 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
     # The warning about the sites already says not to rely on the student's probabilities.
     if not {"sites_need_personalization", "site_calibration"} & set(map(warning_code, others)):
         others += _describe_calibration(summary, results[0])
-    losses = describe_loss_to_alone(summary, others, is_masked=results[0].is_masked)
+    is_update = results[0].folder.parent_student.is_dir()
+    losses = describe_loss_to_alone(
+        summary, others, is_masked=results[0].is_masked, is_update=is_update
+    )
     if summary.sites or local_baseline(summary):  # The result replaces its forecast.
         others = [text for text in others if warning_code(text) != "low_signal"]
     guarantee, *caveats = _describe_privacy(results, summary)

@@ -169,13 +169,18 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
 
 
 def describe_loss_to_alone(
-    summary: Summary, warnings: Sequence[str] = (), *, is_masked: bool = False
+    summary: Summary,
+    warnings: Sequence[str] = (),
+    *,
+    is_masked: bool = False,
+    is_update: bool = False,
 ) -> tuple[str, ...]:
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
     Natural sites are compared on their own test data. Simulated clients are compared on all test
     data, where the student's margin of error decides what is clear. The run's other ``warnings``
-    can point to the cause, and ``is_masked`` tells whether it had secure aggregation.
+    can point to the cause, and ``is_masked`` tells whether it had secure aggregation, and
+    ``is_update`` whether it had a parent.
     """
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()
@@ -183,6 +188,12 @@ def describe_loss_to_alone(
     if math.isfinite(summary.students[0].epsilon):
         cause = "noise"
         remedy = f"The noise is the likeliest cause. {noise_remedy(is_masked=is_masked)}"
+    elif is_update:
+        cause = "parent"
+        remedy = (
+            "It also serves its parent's data, which this test set may lack. Judge it by its "
+            "comparison with the parent."
+        )
     elif "trees_fit_better" in map(warning_code, warnings):
         cause = "model"
         remedy = "Its type of model is the likeliest cause, so try boosted trees, as advised below."

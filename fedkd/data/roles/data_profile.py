@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import tomllib
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from itertools import chain, filterfalse, permutations
@@ -329,7 +329,7 @@ def profile_sources(
     bins: Bins | None = None,
     label_schema: DataSchema | None = None,
     *,
-    known_classes: Iterable[str] = (),
+    known_classes: Collection[str] = (),
 ) -> DataProfile:
     """Read the training splits as a run would, and summarize them.
 
@@ -365,7 +365,7 @@ def profile_sources(
     elif roles.input_type != "table":
         names = replace(names, input_type=roles.input_type)
     tables = [read_source(source, names, ("train",)).tables["train"] for source in sources]
-    merged = merge_letter_cases(table.label or () for table in tables)
+    merged = merge_letter_cases((table.label or () for table in tables), known_classes)
     labels = Counter(merged.get(label, label) for table in tables for label in table.label or ())
     labels.update(dict.fromkeys(known_classes, 0))
     check_num_classes(

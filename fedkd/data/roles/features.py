@@ -128,7 +128,7 @@ def profile_tables(
     bins: Bins | None,
     left_out: Mapping[str, str],
     *,
-    known_classes: Iterable[str] = (),
+    known_classes: Collection[str] = (),
 ) -> tuple[DataProfile, dict[str, str]]:
     """Summarize the data in its chosen roles, and say why each unused column is left out.
 

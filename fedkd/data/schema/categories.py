@@ -6,7 +6,7 @@ import ast
 import re
 import unicodedata
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from fedkd.text import MISSING_SPELLINGS, to_text
@@ -34,26 +34,34 @@ def plain_spelling(text: str) -> str:
     return " ".join(unicodedata.normalize("NFC", text).split())
 
 
-def merge_letter_cases(sites: Iterable[Iterable[str]]) -> dict[str, str]:
+def merge_letter_cases(
+    sites: Iterable[Iterable[str]], known: Collection[str] = ()
+) -> dict[str, str]:
     """Return the spelling of most sites for each name that others have in another letter case.
 
     The first site breaks a tie. A site that has two such names tells them apart, so those stay.
+    The ``known`` names, such as a parent's classes, keep their spelling against any majority.
 
     Example:
         >>> merge_letter_cases([["ill", "AA", "aa"], ["ILL", "Aa"]])
         {'ILL': 'ill'}
         >>> merge_letter_cases([["Ill"], ["ill"], ["ill"]])
         {'Ill': 'ill'}
+        >>> merge_letter_cases([["Ill"], ["Ill"]], known=["ill"])
+        {'Ill': 'ill'}
     """
     spellings = defaultdict(list)
     distinct: set[str] = set()
-    for names in map(set, sites):
+    for names in map(set, [known, *sites]):
         counts = Counter(map(str.lower, names))
         distinct.update(key for key, count in counts.items() if count > 1)
         for name in names:
             spellings[name.lower()].append(name)
-    merged = (Counter(own).most_common() for key, own in spellings.items() if key not in distinct)
-    return {name: usual for (usual, _), *others in merged for name, _ in others}
+    merged: dict[str, str] = {}
+    for key, own in spellings.items():
+        usual = own[0] if own[0] in known else Counter(own).most_common(1)[0][0]
+        merged |= {name: usual for name in own if name != usual and key not in distinct}
+    return merged
 
 
 class CategoryMatcher:

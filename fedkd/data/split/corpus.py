@@ -115,7 +115,9 @@ def load_corpus(
         if server and server.source
         else None
     )
-    rename = resolve_rename([*sources, own] if own else sources, labels_config.rename)
+    rename = resolve_rename(
+        [*sources, own] if own else sources, labels_config.rename, known_classes
+    )
     renamed = [rename_classes(source, rename) for source in sources]
     own = rename_classes(own, rename) if own else None
     warnings = [text for source in sources for text in source.warnings]
@@ -128,7 +130,10 @@ def load_corpus(
     warnings += quality_checks.find_missing_value_markers(sources, data.label_column, names)
     warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
     warnings += quality_checks.find_rare_labels(renamed, names)
-    warnings += quality_checks.find_disjoint_sources([*renamed, own] if own else renamed)
+    # In an update, a site may bring only a new class.
+    warnings += quality_checks.find_disjoint_sources(
+        [] if known_classes else [*renamed, *filter(None, [own])]
+    )
     warnings += quality_checks.find_unknown_names(labels_config, all_names)
     warnings += quality_checks.find_unused_splits(sources, split_names, data)
     warnings += _find_missing_split(sources, transfer_split)

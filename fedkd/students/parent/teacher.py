@@ -17,6 +17,7 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array, softmax
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import smooth_probs
+from fedkd.calibration.scaling import fit_to_labels
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import load_dataset, write_dataset
@@ -40,8 +41,9 @@ MAX_REBUILT_RATIO = 0.1
 MAX_FINAL_RATIO = 2.0  # This and the next only bound the time.
 MAX_CALIBRATION_RATIO = 8.0
 # The exponent of the analytic prior correction. Replayed samples alone restore too little of the
-# prior, since real rows lie closer to the new classes. With all of the correction, they overshoot.
-PRIOR_CORRECTION = 0.5
+# prior, since real rows lie closer to the new classes. With all of the correction, they overshoot,
+# unless they were rebuilt.
+PRIOR_CORRECTION = 0.75
 Opinion = Callable[[Inputs], Float64Array]  # the new job's probabilities for any samples
 
 
@@ -106,11 +108,15 @@ class Update:
         rows = self._choose_rows(len(probs), MAX_REPLAY_RATIO, only_gone=opinion is None)
         return self._targets(probs, rows, self._weights(is_validated=is_validated), opinion)
 
-    def round_targets(self, probs: Float64Array, size: int) -> Targets:
-        """Return a round's targets. Its soft labels for ``size`` queries follow from the parent."""
-        return self._targets(probs, self._choose_rows(size, self._round_limit, only_gone=True))
+    def round_targets(self, probs: Float64Array, size: int, student: Opinion | None) -> Targets:
+        """Return a round's targets, given soft labels of ``size`` queries and any last student."""
+        rows = self._choose_rows(size, self._round_limit, only_gone=True)
+        targets = self._targets(probs, rows)
+        return targets if student is None else self._admit_new_classes(targets, student)
 
-    def final_targets(self, probs: Float64Array, *, only_calibrates: bool) -> Targets:
+    def final_targets(
+        self, probs: Float64Array, student: Opinion, *, only_calibrates: bool
+    ) -> Targets:
         """Return the targets after rounds, which restore the class frequencies of the gone rows."""
         limit = MAX_CALIBRATION_RATIO if only_calibrates else MAX_FINAL_RATIO
         rows = self._choose_rows(len(probs), limit, only_gone=True)
@@ -121,8 +127,32 @@ class Update:
             old = counts[self.parent.classes].sum() / counts.sum()
             factors = np.ones(len(counts))
             factors[self.parent.classes] = (old + ratio) / (old + self._round_limit)
-            probs = smooth_probs(probs, factors**PRIOR_CORRECTION)
-        return self._targets(probs, rows)
+            exponent = 1 if self._kept_samples is None else PRIOR_CORRECTION
+            probs = smooth_probs(probs, factors**exponent)
+
+        def calibrated(samples: Inputs) -> Float64Array:
+            return fit_to_labels(student(self.queries), probs).apply(student(samples))
+
+        return self._admit_new_classes(self._targets(probs, rows), calibrated)
+
+    def _admit_new_classes(self, targets: Targets, student: Opinion) -> Targets:
+        """Let a round's student say how likely the new classes are at the replayed samples.
+
+        Synthetic samples of the old classes spread further than real ones, also to where a new
+        class lies. Calling them all old would undo what real rows teach there. But the job only
+        knows the border of a class of which it has rows, so the others' samples stay old.
+        """
+        replay, probs = targets
+        old = self.parent.classes
+        if not len(replay.samples) or len(old) == probs.shape[1]:
+            return targets
+        queried, replayed = np.split(probs, [len(self.queries)])
+        _, effective = self.job.arrays(self.parent.student.class_names)
+        trust = replayed[:, old] @ (effective / (1 + effective))
+        new = trust[:, None] * student(replay.samples)
+        new[:, old] = 0
+        replayed = new + (1 - new.sum(axis=1, keepdims=True)) * replayed
+        return Targets(replay, np.concatenate([queried, smooth_probs(replayed)]))
 
     def pooled_targets(self, probs: Float64Array, opinion: Opinion | None) -> Targets:
         """Return the targets of a job without such rounds, as under DP, given its own model."""

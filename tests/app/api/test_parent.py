@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -11,6 +13,7 @@ import fedkd
 from fedkd._utils.file_hashes import hash_files
 from fedkd._utils.files import list_files
 from fedkd.app.cli.app import app
+from fedkd.app.prepare.parent import SavedParent
 from fedkd.data.types.storage import read_keys
 from fedkd.errors import FedkdError
 from fedkd.federation.ancestors import read_ancestors
@@ -81,6 +84,18 @@ def second(first, tmp_path_factory):
 def test_classes_are_added_anywhere_and_a_missing_one_is_kept(second):
     assert second.student.classes_.tolist() == list(CLASSES)
     assert min(recalls(second.student, table(CLASSES, 500, 9)).values()) > 0.85
+
+
+def test_parent_without_dp_is_reported_before_any_work(first, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(SavedParent, "copy_to", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        fit(table("ab", 200), tmp_path, parent=first, epsilon=2, schema=SCHEMA)
+    assert "will have no guarantee" in capsys.readouterr().err
+
+
+def test_class_keeps_the_parents_letter_case(first, tmp_path):
+    child = fit(table("abc", 200, 1).replace({"label": {"b": "B"}}), tmp_path, parent=first)
+    assert child.student.classes_.tolist() == list("abce")
 
 
 def test_comparison_leaves_out_the_rows_that_the_parent_trained_on(first, second):
