@@ -359,11 +359,12 @@ def _write_scenario(
     from fedkd._utils.files import write_text
     from fedkd.app.cli.init_file import BUNDLED_SCHEMA, SCHEMA_FILE
     from fedkd.app.report.terminal.table import print_text
+    from fedkd.federation.privacy.allow_list import DEFAULTS
 
     write_text(target, draft)
     write_text(target.with_name(SCHEMA_FILE), BUNDLED_SCHEMA.read_text(encoding="utf-8"))
-    if privacy := plan.scenario.privacy:
-        print_text(f"allowed   {', '.join(privacy.allow)}")
+    if DEFAULTS not in (allow := plan.scenario.plan.privacy.allow):
+        print_text(f"allowed   {', '.join(allow)}")
     for note in plan.notes:
         print_text(f"note      {note}")
     for warning in plan.warnings:

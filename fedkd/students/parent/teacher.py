@@ -47,7 +47,7 @@ PRIOR_CORRECTION = 0.75
 Opinion = Callable[[Inputs], Float64Array]  # the new job's probabilities for any samples
 
 
-class Targets(NamedTuple):
+class ReplayTargets(NamedTuple):
     """The samples to replay, and the soft labels of the queries and then of those samples."""
 
     replay: Replay
@@ -97,7 +97,7 @@ class Update:
 
     def first_targets(
         self, probs: Float64Array, opinion: Opinion | None, *, is_validated: bool
-    ) -> Targets:
+    ) -> ReplayTargets:
         """Return the targets of the student that rounds start from.
 
         Args:
@@ -108,7 +108,9 @@ class Update:
         rows = self._choose_rows(len(probs), MAX_REPLAY_RATIO, only_gone=opinion is None)
         return self._targets(probs, rows, self._weights(is_validated=is_validated), opinion)
 
-    def round_targets(self, probs: Float64Array, size: int, student: Opinion | None) -> Targets:
+    def round_targets(
+        self, probs: Float64Array, size: int, student: Opinion | None
+    ) -> ReplayTargets:
         """Return a round's targets, given soft labels of ``size`` queries and any last student."""
         rows = self._choose_rows(size, self._round_limit, only_gone=True)
         targets = self._targets(probs, rows)
@@ -116,7 +118,7 @@ class Update:
 
     def final_targets(
         self, probs: Float64Array, student: Opinion, *, only_calibrates: bool
-    ) -> Targets:
+    ) -> ReplayTargets:
         """Return the targets after rounds, which restore the class frequencies of the gone rows."""
         limit = MAX_CALIBRATION_RATIO if only_calibrates else MAX_FINAL_RATIO
         rows = self._choose_rows(len(probs), limit, only_gone=True)
@@ -135,7 +137,7 @@ class Update:
 
         return self._admit_new_classes(self._targets(probs, rows), calibrated)
 
-    def _admit_new_classes(self, targets: Targets, student: Opinion) -> Targets:
+    def _admit_new_classes(self, targets: ReplayTargets, student: Opinion) -> ReplayTargets:
         """Let a round's student say how likely the new classes are at the replayed samples.
 
         Synthetic samples of the old classes spread further than real ones, also to where a new
@@ -152,9 +154,9 @@ class Update:
         new = trust[:, None] * student(replay.samples)
         new[:, old] = 0
         replayed = new + (1 - new.sum(axis=1, keepdims=True)) * replayed
-        return Targets(replay, np.concatenate([queried, smooth_probs(replayed)]))
+        return ReplayTargets(replay, np.concatenate([queried, smooth_probs(replayed)]))
 
-    def pooled_targets(self, probs: Float64Array, opinion: Opinion | None) -> Targets:
+    def pooled_targets(self, probs: Float64Array, opinion: Opinion | None) -> ReplayTargets:
         """Return the targets of a job without such rounds, as under DP, given its own model."""
         rows = self._choose_rows(len(probs), MAX_FINAL_RATIO, only_gone=opinion is None)
         return self._targets(probs, rows, self._weights(is_validated=False), opinion)
@@ -165,7 +167,7 @@ class Update:
         rows: Int64Array,
         weights: Float64Array | None = None,
         opinion: Opinion | None = None,
-    ) -> Targets:
+    ) -> ReplayTargets:
         """Label the queries and then some samples of the memory.
 
         A sample that stands in for a row that is gone gets the parent's own probabilities. The job
@@ -182,7 +184,7 @@ class Update:
             probs = self._pool(self._logits + self._gained @ evidence, probs, weights)
         samples = self._memory[rows]
         if not len(rows):
-            return Targets(Replay(samples), probs)
+            return ReplayTargets(Replay(samples), probs)
         gained = gained_features(samples, self.queries, self.parent.student.spec)
         logits = np.log(smooth_probs(self._memory_probs[rows])) + gained @ evidence
         replayed = np.zeros((len(rows), probs.shape[1]))
@@ -190,7 +192,7 @@ class Update:
         if opinion is not None and weights is not None:
             pooled = self._pool(logits, opinion(samples), weights)
             replayed = np.where(self._is_gone[rows, None], replayed, pooled)
-        return Targets(Replay(samples), np.concatenate([probs, smooth_probs(replayed)]))
+        return ReplayTargets(Replay(samples), np.concatenate([probs, smooth_probs(replayed)]))
 
     def extend_trainer(self, trainer: StudentTrainer, replay: Replay) -> StudentTrainer:
         """Return a trainer of students that are sized for both generations, and get ``replay``."""
