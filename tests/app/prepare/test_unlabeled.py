@@ -152,7 +152,7 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
     result = fedkd.run(
         {"data": data, "clients.count": 2, "teacher.hidden_size": 16, "method": ["knot", "lelp"]}
     )
-    assert list(result.metrics) == ["agreement", "kl", "epsilon"]
+    assert list(result.metrics) == ["agreement", "kl", "fell_back_to_kd", "epsilon"]
     assert sum(read_result(result.seeds[0]).train_sizes.values()) == 60
 
 
