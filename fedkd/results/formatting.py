@@ -16,7 +16,7 @@ DASH = "\N{EN DASH}"
 ELLIPSIS = "\N{HORIZONTAL ELLIPSIS}"
 NOT_ESTIMABLE = "not estimable"
 ONLY_STUDENT = "federated student"  # in place of the method's name, if a run compares no methods
-_NO_VALUE = ("", DASH, "∞")  # not measured, or the ε without DP. An unknown value ("?") stays.
+_NO_VALUE = ("", DASH, "?", "∞")  # not measured, unknown, or the ε of a model without DP
 _MODEL_NAMES = {
     "centralized": "pooled data",
     "centralized+site": "pooled data + site",

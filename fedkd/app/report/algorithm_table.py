@@ -92,13 +92,13 @@ class TableRow:
         rounds, *steps, upload, download = self.cost
         costs = (
             DASH if math.isnan(rounds) else f"{round(rounds, 1):g}",
-            *("?" if math.isnan(count) else f"{count:,.0f}" for count in steps),
+            *("unknown" if math.isnan(count) else f"{count:,.0f}" for count in steps),
             *(DASH if math.isnan(size) else format_bytes(size) for size in (upload, download)),
         )
         return [label, *scores, *costs, format_epsilon(self.epsilon)]
 
     def means(self) -> dict[str, float]:
-        """Return the mean scores and costs, with NaN in place of a dash or a question mark."""
+        """Return the mean scores and costs, with NaN where a cell has no number."""
         scores = {n: s.interval.mean if s.interval else math.nan for n, s in self.scores.items()}
         return {**scores, **dict(zip(_COSTS, self.cost, strict=True)), "epsilon": self.epsilon}
 

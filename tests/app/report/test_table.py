@@ -206,7 +206,7 @@ def test_loss_to_training_alone_follows_the_scores(tmp_path, capsys):
 
 
 def test_columns_without_a_value_are_left_out(capsys):
-    print_table(["", "steps", "accuracy", "ε"], [["a", "–", "0.5", "∞"], ["b", "–", "–", "∞"]])
+    print_table(["", "steps", "accuracy", "ε"], [["a", "?", "0.5", "∞"], ["b", "–", "–", "∞"]])
     assert capsys.readouterr().out.split() == ["accuracy", "a", "0.5", "b", "–"]
 
 

@@ -121,7 +121,7 @@ def test_steps_without_an_optimizer_are_unknown(update, tmp_path, capsys):
     result = fedkd.run(scenario(tmp_path, {"name": "own-loop", "update": update}))
     np.testing.assert_equal(steps_of(result), [np.nan, 7])
     run_cli("report", result.folder)
-    assert re.search(r"^own-loop +1 +\? +7 ", capsys.readouterr().out, re.MULTILINE)
+    assert re.search(r"^own-loop +1 +unknown +7 ", capsys.readouterr().out, re.MULTILINE)
 
 
 def table_scenario(out, teacher, **tables):
