@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -58,7 +59,7 @@ class Splits:
     def record_samples(self, job: str, dataset: Path) -> None:
         """Remember a job's people, or else its samples, from one of its runs' training sets."""
         classes = _read_classes(dataset.parent)
-        rows, people = self._identify(dataset, classes)
+        rows, people = self._identify(dataset, classes, read_keys(dataset))
         write_json(self._file(job, "classes"), classes)
         write_json(self._file(job, "samples"), people or rows)
 
@@ -67,23 +68,31 @@ class Splits:
         if not self._file(job, "held-out").is_file():
             write_json(self._file(job, "held-out"), indices.tolist())
 
-    def look_up(self, jobs: Iterable[str], dataset: Path) -> dict[str, BoolArray]:
+    def look_up(
+        self, jobs: Iterable[str], dataset: Path, earlier_keys: Sequence[Sequence[str]] = ()
+    ) -> dict[str, BoolArray]:
         """Find the samples of ``dataset`` that any of the earlier ``jobs`` has seen.
+
+        Args:
+            jobs: Their IDs.
+            dataset: The training set of a run.
+            earlier_keys: Other content keys that its samples have had, each with one per sample.
 
         Returns:
             Two masks of shape (num_samples,): "used" for training or validation, and "trained" on.
             If samples belong to people, one match marks all of that person's samples.
         """
-        identify = cache(partial(self._identify, dataset))
+        forms = [read_keys(dataset), *earlier_keys]
+        identify = cache(lambda classes, form: self._identify(dataset, classes, forms[form]))
         own_classes = _read_classes(dataset.parent)
-        rows, people = identify(own_classes)
+        rows, people = identify(own_classes, 0)
         people = people or rows
         found: dict[str, set[str]] = {"used": set(), "trained": set()}
-        for job in jobs:
+        for job, form in product(jobs, range(len(forms))):
             samples = read_json_or_none(self._file(job, "samples")) or ()
             held_out = set(read_json_or_none(self._file(job, "held-out")) or ())
             trained = {name for index, name in enumerate(samples) if index not in held_out}
-            rows, _ = identify(self._classes(job) or own_classes)
+            rows, _ = identify(self._classes(job) or own_classes, form)
             for kind, names in (("used", set(samples)), ("trained", trained)):
                 pairs = zip(rows, people, strict=True)
                 found[kind].update(p for row, p in pairs if row in names or p in names)
@@ -95,14 +104,15 @@ class Splits:
         stored = read_json_or_none(self._file(job, "classes"))
         return tuple(stored or next(map(_read_classes, runs), ()))
 
-    def _identify(self, dataset: Path, classes: Sequence[str]) -> tuple[list[str], list[str]]:
+    def _identify(
+        self, dataset: Path, classes: Sequence[str], keys: Sequence[str]
+    ) -> tuple[list[str], list[str]]:
         """Return keyed hashes of the samples, and of their people if the data names any.
 
         A hash covers the sample's label as a position in ``classes``, which a later job may have
         added to. Identical samples are numbered, so that each copy has its own hash.
         """
         columns = read_rows(dataset)
-        keys = read_keys(dataset)
         positions = {name: index for index, name in enumerate(classes)}
         labels = {
             i: positions.get(name, -1) for i, name in enumerate(_read_classes(dataset.parent))

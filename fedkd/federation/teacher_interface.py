@@ -247,7 +247,7 @@ class Students(Protocol):
 
     @property
     def server_site(self) -> ServerSite | None:
-        """The data in ``[server]``, if they take part in the rounds."""
+        """The data in ``[server]`` and any stand-ins of a parent, if they join the rounds."""
 
     def fit(self, index: int, soft_labels: FloatArray) -> RoundStudent:
         """Train an intermediate student to ``send`` to the clients, starting from the previous one.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
-from fedkd._utils.files import read_json_or_none
+from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.federation.run_directory import RunDirectory
 
 ALL_SITES = "all sites"
@@ -37,9 +37,6 @@ class ParentScore:
 def read_parent_scores(seeds: Sequence[RunDirectory]) -> list[ParentScore]:
     """Return the scores of all sites and then of each, or none without a parent or a test set."""
     files = list(filter(None, (read_json_or_none(seed.parent_scores) for seed in seeds)))
-    groups: dict[tuple[str, str], list[dict[str, Any]]] = {}
-    for record in (record for file in files for record in file["scores"]):
-        groups.setdefault((record["site"], record["classes"]), []).append(record)
     return [
         ParentScore(
             site,
@@ -49,5 +46,26 @@ def read_parent_scores(seeds: Sequence[RunDirectory]) -> list[ParentScore]:
             child=fmean(record["child"] for record in records),
             unseen=all(file["is_unseen"] for file in files),
         )
-        for (site, classes), records in groups.items()
+        for (site, classes), records in _group(files).items()
     ]
+
+
+def join_parent_scores(folds: Sequence[RunDirectory], seed: RunDirectory) -> None:
+    """Give a cross-validated seed any scores of its folds, as if their test sets were one."""
+    files = list(filter(None, (read_json_or_none(fold.parent_scores) for fold in folds)))
+    scores = []
+    for records in _group(files).values():
+        sizes = [record["num_samples"] for record in records]
+        means = {key: fmean([r[key] for r in records], sizes) for key in ("parent", "child")}
+        scores.append(records[0] | means | {"num_samples": sum(sizes)})
+    if scores:
+        is_unseen = all(file["is_unseen"] for file in files)
+        write_json(seed.parent_scores, {"is_unseen": is_unseen, "scores": scores})
+
+
+def _group(files: Sequence[Any]) -> dict[tuple[str, str], list[dict[str, Any]]]:
+    """Return the records of several runs by their site and classes."""
+    groups: dict[tuple[str, str], list[dict[str, Any]]] = {}
+    for record in (record for file in files for record in file["scores"]):
+        groups.setdefault((record["site"], record["classes"]), []).append(record)
+    return groups

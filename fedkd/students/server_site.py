@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
 from fedkd._utils.gradient_steps import log_steps
 from fedkd._utils.progress import label_stages
 from fedkd._utils.seeds import derive_seed
@@ -59,6 +59,14 @@ def load_server_rows(plan: Plan, folder: RunDirectory) -> LocalData:
         holds_out=is_validated and not plan.num_folds,
         earlier={"used": np.ones(len(rows), bool), "trained": np.arange(len(rows)) >= num_held_out},
     )
+
+
+def add_voters(data: LocalData | None, inputs: Inputs, labels: Int64Array) -> LocalData:
+    """Add samples to any that the server has, for a job in which each only casts its votes."""
+    if data is not None:
+        inputs = data.inputs.concat([inputs])
+        labels = np.concatenate([data.labels, labels])
+    return LocalData(inputs, labels, Perturbation(), (), min_frequency=1, holds_out=False)
 
 
 @dataclass(frozen=True)

@@ -37,6 +37,7 @@ from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.chance import check_against_constant
 from fedkd.metrics.scores import macro_f1
 from fedkd.metrics.site_scores import count_errors_by_site
+from fedkd.results.parent_scores import join_parent_scores
 from fedkd.results.seed_result import SeedResult, read_result
 
 Simulate = Callable[[Scenario, RunDirectory, int], None]  # runs a prepared experiment with a seed
@@ -164,6 +165,7 @@ def score_out_of_fold(
         warnings=list(dict.fromkeys([*result.warnings, *notices])),
         warning_codes={**result.warning_codes, **{notice: notice.code for notice in notices}},
     ).write()
+    join_parent_scores([fold.folder for fold in folds], folder)
     if scenario.run.has_baselines:
         mark_finished(scenario, folder)
     shutil.rmtree(folder.folds)

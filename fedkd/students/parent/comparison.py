@@ -42,11 +42,7 @@ def compare_with_parent(
             f"{rounds.history[0].loss:.3f} (a distilled copy of it) to "
             f"{rounds.history[rounds.best].loss:.3f}."
         )
-    elif parent.run.folds.is_dir():
-        sentences.append(
-            "There is no test set to compare them on, and the parent may know the folds."
-        )
-    else:
+    elif not run.folds.is_dir():  # Otherwise the folds compare them.
         sentences.append("The server has no test set or validation to compare them on.")
     if is_deployed:
         sentences.append("`fedkd deploy fetch` compares them at a site.")

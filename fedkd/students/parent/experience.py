@@ -101,6 +101,26 @@ class Experience:
         return Experience(counts, effective, job.clients)
 
 
+def job_experience(
+    run: RunDirectory, frequencies: Float64Array, size: int, clients: Mapping[str, int]
+) -> Experience:
+    """Describe a run's own job.
+
+    Args:
+        run: The run, whose clients have sent their first releases.
+        frequencies: The relative sizes of its classes, shape (num_classes,).
+        size: The number of samples behind them.
+        clients: The sizes of the clients that have replied.
+    """
+    manifest = run.read_manifest()
+    counts = (size * frequencies / frequencies.sum()).tolist()
+    # A client that is only unreachable has not left, so a resumed run gets the same targets.
+    sizes = {**dict.fromkeys(manifest.clients, 0), **clients}
+    return Experience.of(
+        dict(zip(manifest.class_names, counts, strict=True)), run_noise(run), sizes
+    )
+
+
 def noise_of(guarantee: Guarantee, num_draws: int) -> float:
     """Return the noise in a sum of ``num_draws`` Gaussian mechanisms, relative to the sensitivity.
 

@@ -54,6 +54,11 @@ class Parent:
         return np.array([self.class_names.index(name) for name in self.student.class_names])
 
     @property
+    def lacks_classes(self) -> bool:
+        """Whether the new run adds classes."""
+        return len(self.classes) < len(self.class_names)
+
+    @property
     def positive(self) -> int:
         """The new index of the parent's positive class."""
         return int(self.classes[self.student.rule.positive])
@@ -68,8 +73,8 @@ class Parent:
         """Return a new student with the parent's weights, if they mean about the same there."""
         if setup.init_from is not None or not setup.model.uses_gradients:
             return None
-        adds_classes = len(self.classes) < len(self.class_names)
-        if adds_classes and isinstance(queries, TableRows) and self.run.parent_samples.is_file():
+        is_table = isinstance(queries, TableRows)
+        if self.lacks_classes and is_table and self.run.parent_samples.is_file():
             return None  # A new network learns them sooner, and the rest from the parent's samples.
         student = inherit_weights(self.student.model, setup, self.classes)
         if student is None:

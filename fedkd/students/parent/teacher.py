@@ -8,7 +8,7 @@ that it reads. The new job alone says how likely the new classes are, and what n
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple
 
@@ -44,6 +44,9 @@ MAX_CALIBRATION_RATIO = 8.0
 # prior, since real rows lie closer to the new classes. With all of the correction, they overshoot,
 # unless they were rebuilt.
 PRIOR_CORRECTION = 0.75
+# At a replayed sample, the weight of a job in which such samples have voted. The parent has the
+# rest. Either alone costs accuracy: the job in the old classes, and the parent in the new ones.
+STAND_IN_TRUST = 0.5
 Opinion = Callable[[Inputs], Float64Array]  # the new job's probabilities for any samples
 
 
@@ -64,6 +67,7 @@ class Update:
         queries: The samples that the job's teachers predict.
         first_probs: The job's first probabilities for them, shape (num_queries, num_classes).
         seed: Seed of the run.
+        stand_ins: The classes of any replayed samples that took part in the job, shape (count,).
     """
 
     parent: Parent
@@ -71,6 +75,7 @@ class Update:
     queries: Inputs
     first_probs: Float64Array
     seed: int
+    stand_ins: Int64Array = field(default_factory=lambda: np.zeros(0, np.int64))
 
     @cached_property
     def before(self) -> Experience:
@@ -161,6 +166,11 @@ class Update:
         rows = self._choose_rows(len(probs), MAX_FINAL_RATIO, only_gone=opinion is None)
         return self._targets(probs, rows, self._weights(is_validated=False), opinion)
 
+    def gone_rows(self, limit: float) -> tuple[Inputs, Int64Array]:
+        """Return a sample and its class for each row that is gone, at most ``limit`` per row."""
+        rows = self._choose_rows(round(sum(self.job.counts.values())), limit, only_gone=True)
+        return self._memory[rows], self.parent.classes[self._memory_labels[rows]]
+
     def _targets(
         self,
         probs: Float64Array,
@@ -191,7 +201,8 @@ class Update:
         replayed[:, self.parent.classes] = softmax(logits)
         if opinion is not None and weights is not None:
             pooled = self._pool(logits, opinion(samples), weights)
-            replayed = np.where(self._is_gone[rows, None], replayed, pooled)
+            trust = np.where(self._is_gone[rows], STAND_IN_TRUST * bool(len(self.stand_ins)), 1)
+            replayed += trust[:, None] * (pooled - replayed)
         return ReplayTargets(Replay(samples), np.concatenate([probs, smooth_probs(replayed)]))
 
     def extend_trainer(self, trainer: StudentTrainer, replay: Replay) -> StudentTrainer:
@@ -269,7 +280,8 @@ class Update:
         if not len(self._memory):
             return 0.0
         before, effective = (n.sum() for n in self.before.arrays(list(self.before.counts)))
-        now, now_effective = (n.sum() for n in self.job.arrays(list(self.job.counts)))
+        own = self.job.arrays(list(self.job.counts))
+        now, now_effective = (n.sum() + len(self.stand_ins) for n in own)
         # A noisy parent's rows count less, but a noisy job must still get its new classes across.
         ratio = min(before / now, effective / now_effective)
         return float(ratio * (self._is_gone.mean() if only_gone else 1))
@@ -304,12 +316,18 @@ class Update:
         return conform(samples, InputSpec.of(self.queries), filler)
 
     def _donors(self, samples: Inputs, rng: np.random.Generator) -> Int64Array:
-        """Pick a query of each sample's class, from which it gets the columns that it lacks."""
+        """Pick a query of each sample's class, from which it gets the columns that it lacks.
+
+        The queries of a class that the job hardly has are noise, so any query then serves better.
+        """
+        counts, effective = self.job.arrays(self.parent.class_names)
+        signal = effective / (1 + counts)
+        weights = signal * smooth_probs(self.first_probs.T).T + (1 - signal) / len(self.queries)
         labels = self.parent.classes[_draw_labels(self.parent.predict(samples), rng)]
         donors = np.empty(len(samples), np.int64)
         for label in np.unique(labels):
             rows = np.flatnonzero(labels == label)
-            donors[rows] = inverse_cdf(self.first_probs[:, label], rng.random(len(rows)))
+            donors[rows] = inverse_cdf(weights[:, label], rng.random(len(rows)))
         return donors
 
     @cached_property
@@ -317,13 +335,17 @@ class Update:
         return self.parent.predict(self._memory)
 
     @cached_property
+    def _memory_labels(self) -> Int64Array:
+        """One of the parent's classes for each sample of the memory, shape (num_samples,)."""
+        if not len(self._memory):
+            return np.zeros(0, np.int64)
+        return _draw_labels(self._memory_probs, make_rng(self.seed, "server", 0, "labels"))
+
+    @cached_property
     def _is_gone(self) -> BoolArray:
         """Which samples of the memory stand in for rows that the job lacks, (num_samples,)."""
-        if not len(self._memory):
-            return np.zeros(0, bool)
-        rng = make_rng(self.seed, "server", 0, "gone")
-        labels = _draw_labels(self._memory_probs, rng)
-        return np.asarray(rng.random(len(labels)) < self.before.fraction_gone(self.job)[labels])
+        fractions = self.before.fraction_gone(self.job)[self._memory_labels]
+        return make_rng(self.seed, "server", 0, "gone").random(len(fractions)) < fractions
 
     def save(self, run: RunDirectory, students: Sequence[str]) -> None:
         """Record what the child's own children will need, for the students with these keys."""
@@ -335,7 +357,10 @@ class Update:
         size = max(len(self.queries), len(self._memory))
         gone = np.flatnonzero(self._is_gone)[: round((1 - share) * size)]
         rng = make_rng(self.seed, "server", 0, "memory")
-        rows = rng.permutation(len(self.queries))[: round(share * size)]
+        # Prefer the queries of the job's own rows to those that imitate its stand-ins.
+        own, _ = self.job.arrays(self.parent.class_names)
+        weights = self.first_probs @ (own / (own + np.bincount(self.stand_ins, None, len(own))))
+        rows = np.argsort(rng.exponential(size=len(weights)) / weights)[: round(share * size)]
         write_dataset(run.memory, self.queries[rows].concat([self._memory[gone]]), compact=True)
 
 

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.datasets import load_digits
 from typer.testing import CliRunner
 
 import fedkd
@@ -213,6 +214,30 @@ def test_private_child_keeps_a_class_that_its_sites_lack(tmp_path):
     parent = fit(table("bce", 1500), tmp_path, epsilon=3, **private)
     child = fit(table("abe", 900, 1), tmp_path, epsilon=1.3, parent=parent, **private)
     assert min(recalls(child.student, table("abce", 400, 9)).values()) > 0.8
+
+
+@pytest.mark.parametrize("num_old", [0, 30])
+def test_private_child_learns_new_classes_from_sites_with_few_old_rows(tmp_path, num_old):
+    digits = load_digits(as_frame=True).frame.rename(columns={"target": "label"})
+    train, test = digits[:1400], digits[1400:]
+    pixel = {"type": "number", "constraints": {"minimum": 0, "maximum": 16}}
+    schema = {"fields": [{"name": name, **pixel} for name in digits.columns[:-1]]}
+    private = {"schema": schema, "epsilon": 8, "algorithm": None}
+    old, new = train.query("label < 8"), train.query("label >= 8")
+    parent = fit(old[num_old:], tmp_path, **private)
+    child = fit(pd.concat([new, old[:num_old]]), tmp_path, parent=parent, **private)
+    before, after = (pd.Series(recalls(each.student, test)) for each in (parent, child))
+    assert after[:8].mean() > before[:8].mean() - 0.1 and after[8:].mean() > 0.6
+    counts = Experience.load(child.seeds[0].main_student).counts
+    assert 0.7 < sum(counts.values()) / len(train) < 1.1  # The stand-ins count only once.
+
+
+def test_cross_validation_compares_both_on_all_unseen_rows(first, tmp_path):
+    rows = pd.concat([table("bce", 600)[:100], table("abe", 200, 1)])
+    scores = fit(rows, tmp_path, parent=first, cv=2).comparison.loc["all sites"]
+    assert 200 <= scores.num_samples.sum() < 250 and scores.unseen.all()
+    assert scores.num_samples["new"] == (rows.label == "a").sum()
+    assert scores.parent["new"] == 0 and scores.child["new"] > 0.8
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from fedkd.app.deploy.approval.data_version import (
     DATA_DIR,
 )
 from fedkd.app.deploy.approval.privacy_unit import check_rows_are_people
+from fedkd.app.deploy.approval.sample_keys import earlier_keys
 from fedkd.app.deploy.approval.schema import (
     check_categories,
     validate_rows,
@@ -71,6 +72,7 @@ class JobData:
         self._schema = schema
         self._uses_dp = bool(policy.protected_unit)
         self._keys: dict[str, Sequence[str]] = {}
+        self._table: TableRows | None = None  # the training rows, before any schema
         self.notes: list[str] = []
 
         data = settings.data
@@ -99,12 +101,18 @@ class JobData:
         self._link_dataset(run_dir / "private.jsonl", self.private)
         self._link_dataset(run_dir / "test.jsonl", self.test)
 
+    def earlier_keys(self) -> list[Sequence[str]]:
+        """Return the keys that the training samples had before their table gained columns."""
+        return earlier_keys(self._state, self._table) if self._table else []
+
     def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
         samples, notes, row_numbers = setup.read_private(file)
         self.notes += notes
         samples = self._current_cohort(samples, file)
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
         self._keys[name] = samples.inputs.content_keys()
+        if name == "private" and isinstance(samples.inputs, TableRows):
+            self._table = samples.inputs
         if not isinstance(setup.scenario, Scenario):  # Raw and preprocessed documents can mix.
             return samples
         inputs = samples.inputs

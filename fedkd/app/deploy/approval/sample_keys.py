@@ -1,6 +1,6 @@
 """Read the keys by which a privacy budget recognizes a client's samples.
 
-The samples are read without any job, since one that an earlier version stored may be invalid.
+Reading them needs no valid job, since one that an earlier version stored may be invalid.
 """
 
 from __future__ import annotations
@@ -13,15 +13,20 @@ from pathlib import Path
 from typing import Any
 from unicodedata import east_asian_width
 
+from fedkd._utils.file_access import is_file
 from fedkd._utils.files import read_json_or_none
-from fedkd.app.deploy.approval.schema import drop_bad_rows
+from fedkd.app.deploy.approval.schema import drop_bad_rows, job_schema
 from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
-from fedkd.data.readers.tables import Table
+from fedkd.data.readers.tables import Table, respell_columns
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
-from fedkd.errors import DataError
+from fedkd.data.types.table import TableRows
+from fedkd.errors import DataError, DeployError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
 from fedkd.federation.deployment_settings import STATE_DIR
-from fedkd.federation.protocol.job import JOB_FILE
+from fedkd.federation.privacy.cohorts import earlier_datasets, hash_samples
+from fedkd.federation.privacy.keystream import KEY_FILE
+from fedkd.federation.protocol.job import JOB_FILE, Job
 from fedkd.text import find_words
 
 
@@ -58,7 +63,7 @@ def read_samples(folder: Path, settings: ClientSettings) -> SampleKeys:
             if not is_read:  # Documents need no labels.
                 raise
             continue
-        samples.keys += table.inputs.content_keys()
+        samples.keys += _known_keys(folder / STATE_DIR, table.inputs)
         samples.groups += table.group
         samples.places += _places(file, table)
         if file is files[0]:
@@ -66,6 +71,35 @@ def read_samples(folder: Path, settings: ClientSettings) -> SampleKeys:
     samples.keys += documents
     samples.places += documents.values()
     return samples
+
+
+def earlier_keys(state: Path, rows: TableRows) -> list[Sequence[str]]:
+    """Return the keys that a table's rows had in each stored job with fewer of its columns."""
+    earlier = set()
+    for file in state.glob(f"*/{JOB_FILE}"):
+        with suppress(DeployError):  # It may never have been valid.
+            if schema := job_schema(Job.from_bytes(file.read_bytes())):
+                earlier.add(frozenset(schema.names))
+    forms = []
+    for names in earlier:
+        cells = respell_columns(rows, names).cells()
+        if names < cells.keys():
+            kept = {name: column for name, column in cells.items() if name in names}
+            forms.append(TableRows.from_arrays(kept).content_keys())
+    return forms
+
+
+def _known_keys(state: Path, inputs: Inputs) -> list[str]:
+    """Return each sample's key, or the one by which a budget knew it before it gained columns."""
+    keys = list(inputs.content_keys())
+    forms = earlier_keys(state, inputs) if isinstance(inputs, TableRows) and inputs else []
+    used = set[str]().union(*earlier_datasets(state)) if forms else set()
+    if used and is_file(state / KEY_FILE):  # Without the key, no cohort counts as new.
+        for form in forms:
+            for index, known in enumerate(hash_samples(state, form)):
+                if known in used:
+                    keys[index] = form[index]
+    return keys
 
 
 def _places(file: PrivateFile, table: Table) -> list[str]:
