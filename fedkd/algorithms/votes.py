@@ -79,13 +79,14 @@ MAX_WORDS = 2048
 MAX_WORD_VOTES = 2**16  # words × classes. Rounding so many values costs 6% of their signal.
 # Chosen on six of the quality suite's twelve tables, and checked on the others.
 STATISTICS_SHARE = 0.2
-# Up to this ratio, five rounds extract about all that the noise leaves. See private_tables.md.
+# Up to this ratio, five rounds extract about all that the noise leaves.
 SMALL_SIGNAL_RATIO = 100.0
 # Votes on words get less of the budget, and have thousands of directions in which to fit noise.
 SMALL_WORD_SIGNAL_RATIO = 1000.0
 MAX_CAPACITY = 6.0  # It limits the time. Each round compares every record with the queries.
 # A table's columns are weighted anew after these fractions of the rounds. The last half of the
-# rounds has one kernel, in which it can converge.
+# rounds has one kernel, in which it can converge. The weights follow from the server's own scores,
+# so they cost no budget.
 REWEIGHTING_TIMES = (0.0, 0.25, 0.5)
 # Statistics of words also select the vocabulary, to which votes cannot add. This share was chosen
 # on the validation splits of AG News and SNIPS.

@@ -3,6 +3,11 @@
 A student follows most of the data, so its held-out loss is high at a client with swapped or
 misaligned labels. But it is also high at an honest client that mostly has hard or rare classes. A
 client is therefore compared with the loss that is to be expected for its own mix of classes.
+
+This needs each client's own sums, so nobody is named under secure aggregation or without
+validation. It misses a client that is not sampled to validate, has most of the data, has few wrong
+labels or reports false losses. With two unequal classes, a swap can look like a client that mostly
+has the harder class.
 """
 
 from __future__ import annotations

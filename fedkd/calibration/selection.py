@@ -194,7 +194,10 @@ class Selector:
         return Notice(text, code="rounds_interrupted", num_rounds=kept)
 
     def check_discarded(self, scales: Sequence[float] | None) -> Notice | None:
-        """Warn if every round was taken, but the final blend's ``scales`` undo them."""
+        """Warn if every round was taken, but the final blend's ``scales`` undo them.
+
+        The warning names no client, because a liar could make an honest one look guilty.
+        """
         if scales and self.takes_every_round and scales[0] < MIN_BLEND_WEIGHT * sum(scales):
             text = (
                 "The clients' validation discarded the rounds, so the final student is little more "

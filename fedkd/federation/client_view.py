@@ -89,6 +89,9 @@ class Site(Protocol):
 
     It is the first argument of a step's function, unless the step gets a :class:`Record` or a
     ``Teacher``. It has no access to messages or to the client's privacy policy.
+
+    Nor does it get its client's position. A step could use that to select from a shared input,
+    which would defeat secure aggregation just as inputs that are ``per_client`` do.
     """
 
     @property

@@ -108,7 +108,8 @@ class Step:
         min_people: The number of people who must use a word for the release to have it, if the
             step has such a threshold. The operator is told the larger of this and the client's
             ``min_document_frequency``, so ``compute`` must also obey ``site.data.min_frequency``.
-        inputs: The values from the server that ``compute`` gets, by the name of its argument.
+        inputs: The values from the server that ``compute`` gets, by the name of its argument. Each
+            arrives as a dictionary of read-only arrays, or as a ``ReceivedStudent``.
         check: Takes the same inputs as ``compute``, without the site, and raises ``ReleaseError``
             if they do not fit together.
         after: The name of any step of the same round whose function must have run before.

@@ -248,7 +248,8 @@ class KNOT(Method, TunableMixin):
         """Return the teachers' barycenters for the `sum` objective, and None for the others.
 
         The barycenters, shape (num_samples, num_classes), minimize that objective. Fitting them
-        first keeps the student from collapsing to one class.
+        first keeps the student from collapsing to one class. A barycenter needs a symmetric cost,
+        so an asymmetric one is averaged with its transpose.
         """
         if self.objective != "sum":
             return None

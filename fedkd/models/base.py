@@ -283,7 +283,10 @@ class TrainableModel(ModelConfig):
     max_steps: PositiveInt | None = Field(
         None,
         description="Train for exactly this many steps with a decaying learning rate, "
-        "instead of using `epochs` and early stopping.",
+        "instead of using `epochs` and early stopping. In anchored rounds, it applies to each "
+        "round. There, a teacher's default is one pass over its samples, but at least 60 to 120 "
+        "steps unless it is fine-tuned. A student's is 200, or up to 2,000 beyond 6,000 private "
+        "samples, or one pass if it is fine-tuned.",
     )
     loss: Literal["cross-entropy", "transport"] = Field(
         "cross-entropy",

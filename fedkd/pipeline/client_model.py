@@ -221,6 +221,8 @@ class ClientModel:
     def train(self, epochs: int, added_loss: Callable[[Batch], Tensor] | None = None) -> None:
         """Train on the private samples with cross-entropy, plus any ``added_loss`` of a batch.
 
+        Each call starts AdamW anew, with a decaying learning rate.
+
         Args:
             epochs: Number of passes over the samples.
             added_loss: Maps a :class:`Batch` to a differentiable scalar. It is called once for each

@@ -5,7 +5,8 @@ each center, so sites can compute it on their own and add up the results. Whoeve
 centers could abuse that, by moving one until exactly one more document is nearest to it, and
 subtracting the two sums. A site therefore first joins its documents into fixed *groups* of at least
 five similar ones, which is known as microaggregation (Domingo-Ferrer and Mateo-Sanz, 2002). It
-then only ever adds whole groups, so no combination of its sums can split one.
+then only ever adds whole groups, so no combination of its sums can split one. Withholding small
+clusters instead would not help, since the difference of two large ones can be one document.
 """
 
 from __future__ import annotations

@@ -88,9 +88,13 @@ class PreprocessingConfig(BaseConfig):
     have digits. These keys do not apply to `topics.words_column` or to an OCTIS corpus.
     """
 
-    min_word_length: PositiveInt = Field(2, description="Minimum number of characters per word.")
+    min_word_length: PositiveInt = Field(
+        2, description="Minimum number of characters per word. Korean needs 1."
+    )
     stop_words: bool | tuple[str, ...] = Field(
-        True, description="A list of words to remove, or true for scikit-learn's English list."
+        True,
+        description="A list of words to remove, or true for scikit-learn's English list. Your list "
+        "replaces that one, so add `ENGLISH_STOP_WORDS` to extend it. An encoder still reads them.",
     )
 
 
@@ -130,7 +134,9 @@ class TopicsConfig(BaseConfig):
     words_column: str | None = Field(
         None,
         description="Column with each document's own preprocessed words, such as lemmas, separated "
-        "by spaces. Topics then consist of these words, and an encoder still reads the text.",
+        "by spaces. Topics then consist of these words, and an encoder still reads the text. "
+        "Without one, `transform` expects such words too. Footers are not removed from these "
+        "documents. A deployed client must list the column in `data.input_columns`.",
     )
     public_fraction: Fraction | None = Field(
         None,

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fedkd.votes.query_weights import QueryWeights
 
 # At this ratio of the mean class size to the whole budget's noise, the logits keep 1 / √2 of their
-# distance from the prior. It was chosen from three values, on the tables of noisy_votes.md.
+# distance from the prior. It was chosen from three values, on small tables.
 RELIABLE_SIGNAL_RATIO = 10.0
 MAX_CALIBRATION_QUERIES = 2000
 MAX_FITTED_QUERIES = 10_000  # for the start. Any further ones are only labeled.

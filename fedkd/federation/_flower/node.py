@@ -179,7 +179,11 @@ class ClientConnection:
         outgoing.send_chunks(push, response.objects_to_push)
 
     def can_send(self, upload: BlockedUpload) -> bool:
-        """Return whether the very bytes that were blocked now reach the server in time."""
+        """Return whether the very bytes that were blocked now reach the server in time.
+
+        The coordinator can thus read a reply that its job never used, but the ledger already counts
+        that reply as released.
+        """
         start = time.monotonic()
         try:
             self._probe(upload.path, b64decode(upload.body))

@@ -2,7 +2,8 @@
 
 Pair corpora reuse their texts: a premise has three hypotheses, and a query has many passages. If
 each pair were another person, a name in such a text would pass every threshold. Word lists,
-statistics and teachers therefore all count the people behind pairs with this module.
+statistics and teachers therefore all count the people behind pairs with this module. Unlike in a
+single text, a rare word in a pair leaves no stem.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A label may be a position in that list, so a class that is inserted before the end would give such
 rows another class. Whether a file has such labels depends only on the file and on the earlier list,
 and not on whether any row has a new class, so a coordinator cannot probe for one.
+
+The client refuses such a change of its own list until the operator confirms it with ``refresh``. If
+it declares no list, it refuses a job whose order would move its rows.
 """
 
 from __future__ import annotations

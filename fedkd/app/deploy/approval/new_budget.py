@@ -1,4 +1,13 @@
-"""Start a privacy budget for a new cohort of people, once the operator has confirmed it."""
+"""Start a privacy budget for a new cohort of people, once the operator has confirmed it.
+
+The training and test files are compared with all earlier cohorts:
+
+- Known and new IDs give a new budget, and jobs leave out every record of a known person.
+- A few rows that equal earlier ones give one too. The operator sees them, and must delete any that
+  are the same person. A row that has only gained columns still counts as equal.
+- No new IDs, many equal rows or half of an earlier file give none, and the spending carries over.
+  So does another ``group_column`` than before, with which earlier people cannot be recognized.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 No check reads private data. The loaders run no code from the files, and refuse sizes that the
 weights do not have.
+
+A student must have the approved job's architecture, settings, schema and classes. Nothing verifies
+what the coordinator has fitted or written: weights, scaling, vocabularies, a tokenizer's settings
+and the model card. For a job that the client has not decided on, a student only has to load.
 """
 
 from __future__ import annotations

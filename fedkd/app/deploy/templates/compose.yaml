@@ -1,5 +1,8 @@
 {% macro literal(path) %}{{ path | quoted | replace("$", "$$") }}{% endmacro -%}
 # Put the fedkd wheel into image/, then: docker compose up -d
+# Stop it with `docker compose down`. From the host, `fedkd deploy status` works, but `down` cannot.
+# A server needs a host other than localhost. The Hub cache is in home/.cache/huggingface/hub.
+# Restart after you replace a mounted file. For a GPU, uncomment two lines below, and add --build.
 services:
   fedkd:
     build:
