@@ -1,8 +1,21 @@
 """Multi-label classification, by two reductions to the one class per row that fedkd predicts.
 
 Each site is a DataFrame with its inputs, which may be texts, and one column of 0 and 1 per label.
-Run this file to compare both reductions on made-up data. Nothing is downloaded. Their limits are in
-docs/train.md, under "Multi-label data".
+Run this file to compare both reductions on made-up data. Nothing is downloaded.
+
+The *reference class* repeats a sample once per label, and once with an extra class that every
+sample has. A label's probability is that of its class divided by that of the extra class. This
+multiplies the rows and can underestimate rare labels, so choose thresholds on validation data:
+
+    repeated = {name: to_reference(site, labels, name) for name, site in sites.items()}
+    result = fedkd.fit(repeated, TARGET, group=SAMPLE, overrides=UNSCORED)
+    from_reference(class_probabilities(result, new_samples), labels)  # one column per label
+
+The *label powerset* makes each combination of labels a class. It cannot predict a new combination,
+and discloses every combination as a class name, even one that a single person has.
+
+Neither always wins. fedkd's scores and the saved student describe the reduced task, so convert its
+probabilities wherever you use it. We have not tried either with DP, skewed sites or a deployment.
 """
 
 import pandas as pd

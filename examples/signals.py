@@ -2,6 +2,10 @@
 
 Run this file to train on made-up sensors, first on fixed features and then with a 1-D CNN. Nothing
 is downloaded. docs/tables.md explains each step.
+
+In a deployment, each site computes the features itself, and saves them as a table with columns for
+the label and the person. With few people per site, the server ignores their statistics, and the
+features of public recordings then help a little, as ``public=features(x_public)``.
 """
 
 import numpy as np

@@ -79,7 +79,9 @@ class Callback:
     They are called in your process, one at a time. On Ray, seeds and rows overlap, and each has its
     own thread. A row's rounds arrive in order, and ``metrics.name`` tells the rows apart. A resumed
     or reused seed reports its earlier rounds again, so every curve is complete.
-    If a method raises an exception, it is shown on standard error and the run continues.
+    If a method raises an exception, it is shown on standard error and the run continues. A method
+    may call fedkd. If it waits for such a call in another thread, it must pass on its context with
+    ``contextvars.copy_context().run``.
 
     Example:
         >>> class PrintLoss(Callback):

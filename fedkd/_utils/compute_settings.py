@@ -24,7 +24,8 @@ class RuntimeConfig(BaseConfig):
     device: Literal["auto", "cpu", "cuda", "mps"] = Field(
         "auto",
         description="Device of transformers, encoders and topic models. 'auto' uses FEDKD_DEVICE "
-        "if that variable is set, or else the first available of CUDA, MPS and the CPU.",
+        "if that variable is set, or else the first available of CUDA, MPS and the CPU. "
+        "On a Ray cluster that starts without a GPU node, 'cuda' asks the autoscaler for one.",
     )
     threads: PositiveInt | None = Field(
         None,
@@ -32,7 +33,10 @@ class RuntimeConfig(BaseConfig):
         "OMP_NUM_THREADS or the available cores, and to 1 with `deterministic`.",
     )
     deterministic: bool = Field(
-        False, description="Use deterministic algorithms and, by default, float32 and one thread."
+        False,
+        description="Use deterministic algorithms and, by default, float32 and one thread. All "
+        "backends then give identical students on the same type of CPU. On a GPU, import fedkd "
+        "before you first compute there.",
     )
 
     @property

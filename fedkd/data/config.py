@@ -35,7 +35,9 @@ class BaseTransferConfig(BaseConfig):
         alias="from",
         description="Dataset split to treat as public, or 'synthetic' to sample from the clients' "
         "summed statistics, or 'schema' to sample rows from the schema alone. The default is "
-        "'synthetic', unless there is a `source`.",
+        "'synthetic', unless there is a `source`. "
+        "No client gets the training samples that become public. Rows from the schema have no "
+        "missing values, so write an absent amount as 0.",
     )
     source: str | None = Field(
         None, description="Separate dataset whose training split supplies the transfer set."
@@ -70,7 +72,8 @@ class TransferConfig(BaseTransferConfig):
         description="Maximum number of samples to derive from the public ones and add to them. "
         "Teachers predict these too, so they count toward uploads, quotas and PATE's budget. By "
         "default, anchored rounds and a table's private votes top up a small public set to 4,000 "
-        "queries, except with images, fine-tuning or pretrained teachers. 0 turns that off.",
+        "queries, except with images, fine-tuning or pretrained teachers. 0 turns that off. "
+        "To turn it on in those cases, set about four per public sample.",
     )
 
     @property
@@ -105,7 +108,9 @@ class ReaderConfig(BaseReaderConfig):
     input_type: str | None = Field(
         None,
         description="What a sample is: 'text', 'pair', 'table', 'image', 'array' or a plugin's "
-        "type. The default is 'text', except for arrays and image folders.",
+        "type. The default is 'text', except for arrays and image folders. "
+        "An npz file's arrays count as images if they look like pixels. In Python, arrays with "
+        "several axes do if any model is a 'cnn' or 'backbone'.",
     )
     input_columns: tuple[str, ...] = Field(
         (), description="Columns that make up a sample, in order. The default depends on the type."
@@ -188,7 +193,9 @@ class DataConfig(ReaderConfig, BaseDataConfig):
     labeled: bool = Field(
         True,
         description="Set to false to distill pretrained teachers on unlabeled texts. `source` is "
-        "then the transfer set, and the classes come from `labels.keep` or the teachers.",
+        "then the transfer set, and the classes come from `labels.keep` or the teachers. "
+        "A coordinator that only has public samples sets it too. Without DP, such a job has one "
+        "round unless `algorithm.name` is 'anchored'.",
     )
     domain_column: str | None = Field(
         None,
@@ -202,7 +209,9 @@ class DataConfig(ReaderConfig, BaseDataConfig):
         None,
         description="Number of cross-validation folds, each of which is one more simulation. The "
         "student then holds out no test set, and every score is out-of-fold. ε covers that student "
-        "alone, not the folds.",
+        "alone, not the folds. "
+        "Folds are stratified by client and class, and keep groups together. A supplied test set "
+        "stays unused.",
     )
 
     @property
@@ -268,7 +277,10 @@ class LabelsConfig(BaseConfig):
     power: PositiveFloat = Field(1.0, description="Ground cost is class distance to this power.")
     normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")
     keep: tuple[LabelName, ...] | None = Field(
-        None, description="Classes to use, in order. Samples of other classes are dropped."
+        None,
+        description="Classes to use, in order. Samples of other classes are dropped. Beside "
+        "exactly two other classes of a table, a label such as 'Unknown' or -999 counts as missing "
+        "unless it is listed here.",
     )
     rename: dict[str, LabelName] = Field(
         {},

@@ -23,7 +23,9 @@ class ServerConfig(BaseConfig):
     source: str | None = Field(
         None,
         description="Separate dataset whose training split supplies the server's labeled data. In "
-        "a deployment, only the server needs this file.",
+        "a deployment, only the server needs this file. "
+        "Under DP, its rows vote without noise, and change neither the clients' noise nor their "
+        "cost.",
     )
     domain: str | None = Field(None, description="Restrict the server's data to this domain.")
     max_samples: PositiveInt | None = Field(

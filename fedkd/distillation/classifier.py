@@ -356,7 +356,11 @@ class TrainedClassifier:
 
     @property
     def module_(self) -> Any:
-        """Your own trained ``nn.Module``, whose logits are in the order of ``class_names``."""
+        """Your own trained ``nn.Module``, whose logits are in the order of ``class_names``.
+
+        After LELP, it is followed by a layer that merges the subclasses. A personalized blend wraps
+        your modules as ``student`` and ``own``.
+        """
         if isinstance(self.model, PersonalizedClassifier):
             if (module := self.model.as_module()) is None:
                 raise AttributeError("This blend is not one PyTorch module. Use `predict_proba`.")

@@ -153,7 +153,9 @@ class Method(BaseConfig):
         "auto",
         description="Whether to fit the student's temperature and intercepts to what the clients' "
         "validation selected. Without validation, the intercepts match the pooled class "
-        "frequencies, and the student keeps the teachers' confidence.",
+        "frequencies, and the student keeps the teachers' confidence. "
+        "Choose 'none' if a public transfer set has other class frequencies than the clients, and "
+        "there are no instance weights.",
     )
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."

@@ -63,6 +63,9 @@ def fit(
             ``(X, y)`` pairs. ``X`` is a DataFrame, texts or an array of shape (num_samples, ...),
             and ``y`` has shape (num_samples,). ``(X, y, groups)`` adds each sample's person or
             recording, with the shape of ``y``. A directory of files or a ``groupby`` works too.
+            A DataFrame's dtypes come before any guess. Repeated numbers are categories if they are
+            strings or an unordered ``category``, whose "NA" is not missing. A named index level can
+            be the ``group``, ``label`` or ``text``, but is an input only if ``schema`` lists it.
         label: Name of the label column. By default, it is inferred if that is unambiguous.
         public: Unlabeled samples that all parties may see, for the teachers to predict. They can
             have any form that a site's inputs have. By default, the queries are synthetic.
@@ -79,7 +82,8 @@ def fit(
         student: A built-in model's name, a scikit-learn estimator or a function that returns an
             ``nn.Module``, as in :func:`run`. The default suits the inputs.
         teachers: One such model for all sites, a list with one per site, or a dict by site name.
-            A model that is already trained is used as it is, as in :func:`run`.
+            A model that is already trained is used as it is, as in :func:`run`. If the student is
+            your module, the sites without a teacher of their own train that module.
         training_step: A function ``(module, inputs, loss_fn) -> loss`` that trains your modules.
         algorithm: An algorithm's name such as "fedmd", an instance of your own ``Algorithm``, its
             ``[[algorithm]]`` table such as ``{"rounds": 3}``, or a list of these to compare. By
@@ -219,7 +223,8 @@ def sweep(
         scenario: The scenario, as in :func:`run`.
         grid: The values to try, by dotted key. They replace the scenario's ``sweep.grid``. As in
             ``overrides``, they may be Python objects, such as a module's factory. Only a
-            partitioner cannot be swept.
+            partitioner cannot be swept. Lambdas are told apart by their position, so change any
+            ``run.code_version`` if you reorder them.
         overrides: Settings to change in all trials, as in :func:`run`.
         fresh: Whether to train all trials again, in new directories, as in :func:`run`.
         progress: Whether to show progress, as in :func:`run`.

@@ -3,6 +3,7 @@
 Each fold is a separate simulation with its own noise and ledger, of which only the out-of-fold
 predictions and the choices of any validation are kept. Like the baselines, this evaluation is
 outside the run's privacy guarantee. So if any client has DP, no fold affects the student.
+Otherwise, the student takes the number of rounds and the blend that the folds selected.
 """
 
 from __future__ import annotations

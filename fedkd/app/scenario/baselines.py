@@ -29,9 +29,13 @@ class BaselineConfig(BaseConfig):
     num_rounds: PositiveInt = Field(50, description="Number of rounds, each with all clients.")
     local_epochs: PositiveInt = Field(1, description="Epochs of local SGD per round.")
     learning_rate: PositiveFloat | None = Field(
-        None, description="Learning rate of local SGD. By default, tuned on validation data."
+        None,
+        description="Learning rate of local SGD. By default, it is tuned on validation data, with "
+        "a full run for each candidate.",
     )
-    proximal_mu: PositiveFloat = Field(0.01, description="Weight of FedProx's proximal term.")
+    proximal_mu: PositiveFloat = Field(
+        0.01, description="Weight of FedProx's proximal term. It is not tuned."
+    )
 
     @model_validator(mode="after")
     def _check_unused_keys(self) -> Self:

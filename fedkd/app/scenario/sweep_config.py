@@ -18,7 +18,10 @@ class SweepConfig(BaseConfig):
     """A grid search for ``fedkd sweep``. ``fedkd run`` ignores this table."""
 
     grid: dict[str, Any] = Field(
-        {}, description="Values for a grid search, such as { 'student.hidden_size' = [32, 64] }."
+        {},
+        description="Values for a grid search, such as { 'student.hidden_size' = [32, 64] }. They "
+        "can be whole tables, such as partitions. A second algorithm's keys are named like "
+        "'algorithm.1.rounds'.",
     )
     objective: str | None = Field(
         None,

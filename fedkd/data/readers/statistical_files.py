@@ -2,6 +2,9 @@
 
 pandas has readers too, but in a transport file they turn 0 into 5e-79, leave dates as numbers and
 can lose the last row. They also refuse Stata's value labels unless all are distinct.
+
+Stata's value labels are read, and its ``.a`` to ``.z`` are missing. SAS's format catalogs are
+not read.
 """
 
 from __future__ import annotations

@@ -52,7 +52,8 @@ ROW_NOISE = 0.3  # without DP, relative to the norm of one row's counts
 SUM_SCALE = 5
 MOMENT_SCALE = 1.5
 # Of `center_noise`. The queries would miss the real rows by more than the schema's do, so nobody is
-# asked for such statistics. They helped slightly at 0.75, and not reliably at 1.5.
+# asked for such statistics. They helped slightly at 0.75, and not reliably at 1.5. A job still
+# needs consent to them, since it is approved before all sizes are known.
 MAX_CENTER_NOISE = 1.0
 MAX_MOMENT_NOISE = 0.03  # in a covariance of two features in [-1, 1]
 

@@ -78,7 +78,9 @@ class EncoderModel(ShallowModel):
     validation_fraction: ValidationFraction = 0.05
     name: str = Field(
         description="Local directory or Hugging Face Hub ID of the sentence encoder, such as "
-        "'sentence-transformers/all-MiniLM-L6-v2'. A Hub ID may end in '@revision'."
+        "'sentence-transformers/all-MiniLM-L6-v2'. A Hub ID may end in '@revision'. "
+        "Otherwise, each process asks the Hub for the newest commit, and uses the cache if that "
+        "fails."
     )
     max_length: MaxLength = None
     dtype: Precision | None = Field(

@@ -38,7 +38,10 @@ class CallableTeacher(PretrainedTeacher):
 
     model: Literal["callable"] = "callable"
     function: Annotated[str, Field(pattern=r"^\w+(\.\w+)*:\w+$")] = Field(
-        description="Prediction function as 'package.module:function', importable on the client."
+        description="Prediction function as 'package.module:function', importable on the client. "
+        "At a deployed site, both the service and the operator's commands import it. It gets a "
+        "table's columns in the order of `data.input_columns`, or by name if it is a fitted "
+        "estimator's method."
     )
 
     def files(self) -> Iterable[Path]:
