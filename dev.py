@@ -32,6 +32,7 @@ DEFAULT_ENVIRONMENT = next((UNPINNED[flag] for flag in sys.argv if flag in UNPIN
 ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / DEFAULT_ENVIRONMENT)).resolve()
 SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
+CONSTRAINTS = ROOT / "constraints.txt"
 STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 RUFF = [["ruff", "check", "."], ["ruff", "format", "--check", "."]]
@@ -179,7 +180,7 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
 
 def ensure_environment(extras: str) -> bool:
     """Install fedkd with the given extras unless it is up to date; return whether that worked."""
-    files = [ROOT / "pyproject.toml", ROOT / "constraints.txt"]
+    files = [ROOT / "pyproject.toml", CONSTRAINTS]
     requirements = hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
     stamp = ENVIRONMENT / STAMP_FILE
     if stamp.is_file() and stamp.read_text().startswith(requirements + extras):
@@ -192,7 +193,11 @@ def ensure_environment(extras: str) -> bool:
     if not install("--no-deps", "torch"):
         return False
     print(f"[2/2] Installing fedkd{extras} and its dependencies", flush=True)
-    if not install("-e", f"{ROOT}{extras}"):
+    # uv takes a fraction of pip's time, but does not read pip's settings.
+    has_own_index = re.search(r"\.index-url=", pip_config)
+    editable = ["-e", f"{ROOT}{extras}"]
+    is_installed = not has_own_index and install_with_uv("-c", CONSTRAINTS, *editable)
+    if not (is_installed or install(*editable)):
         return False
     stamp.write_text(requirements + extras)
     return True
@@ -201,8 +206,7 @@ def ensure_environment(extras: str) -> bool:
 def install_unpinned(is_lowest: bool) -> bool:
     """Install the oldest or the newest allowed versions; return whether that worked."""
     (ENVIRONMENT / STAMP_FILE).unlink(missing_ok=True)
-    command = [SCRIPTS / "uv", "pip", "install", "--python", PYTHON, "--upgrade"]
-    command += ["-e", f"{ROOT}[test]"]
+    command: list[str | Path] = ["--upgrade", "-e", f"{ROOT}[test]"]
     if is_lowest:
         # Without these, another package could silently raise a minimum, and leave it untested.
         minimums = ENVIRONMENT / "minimums.txt"
@@ -211,6 +215,12 @@ def install_unpinned(is_lowest: bool) -> bool:
         excluded = ENVIRONMENT / "excluded.txt"
         excluded.write_text("import-linter")  # It is not run here, and needs a newer Rich.
         command += ["-c", minimums, "--excludes", excluded, "--resolution", "lowest-direct"]
+    return install_with_uv(*command)
+
+
+def install_with_uv(*arguments: str | Path) -> bool:
+    """Run ``uv pip install``, after installing uv if needed; return whether that worked."""
+    command = [SCRIPTS / "uv", "pip", "install", "--python", PYTHON, *arguments]
     has_uv = output_of(SCRIPTS / "uv", "--version") or install("uv")
     return bool(has_uv) and subprocess.call(command) == 0
 
@@ -234,7 +244,7 @@ def prefers_cpu_wheels(pip_config: str) -> bool:
 def install(*arguments: str) -> bool:
     """Run ``pip install`` with the pinned versions, showing its progress."""
     # Most installed modules are never imported, so let Python compile them on demand.
-    options = ["--no-compile", "--disable-pip-version-check", "-c", ROOT / "constraints.txt"]
+    options = ["--no-compile", "--disable-pip-version-check", "-c", CONSTRAINTS]
     return subprocess.call([PYTHON, "-m", "pip", "install", *options, *arguments]) == 0
 
 

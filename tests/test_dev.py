@@ -14,11 +14,17 @@ import dev
 class Pip:
     config: str = "global.timeout='60'"
     unavailable: str | None = None
+    uv_code: int = 1
     arguments: list[str] = field(default_factory=list)
+    commands: list[list] = field(default_factory=list)
 
     def install(self, *arguments: str) -> bool:
         self.arguments += arguments
         return self.unavailable not in arguments
+
+    def call(self, command, **_) -> int:
+        self.commands.append(command)
+        return self.uv_code
 
 
 @pytest.fixture
@@ -27,6 +33,7 @@ def pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pip:
     monkeypatch.setattr(dev, "ENVIRONMENT", tmp_path)
     monkeypatch.setattr(dev, "install", pip.install)
     monkeypatch.setattr(dev.subprocess, "check_output", lambda *_, **__: pip.config)
+    monkeypatch.setattr(dev.subprocess, "call", pip.call)
     monkeypatch.setattr(dev.sys, "platform", "linux")
     monkeypatch.setenv("PATH", str(tmp_path))
     return pip
@@ -53,6 +60,15 @@ def test_configured_package_source_takes_priority(pip: Pip, key: str) -> None:
 def test_unreachable_cpu_index_falls_back_to_default_wheels(pip: Pip) -> None:
     pip.unavailable = dev.CPU_WHEELS
     assert dev.ensure_environment("")
+
+
+@pytest.mark.parametrize("key", ["global.index-url", "global.extra-index-url"])
+def test_uv_installs_the_pinned_versions_unless_pip_has_another_index(pip: Pip, key: str) -> None:
+    pip.config, pip.uv_code = f"{key}='https://packages.example.org'", 0
+    assert dev.ensure_environment("")
+    uses_pip = key == "global.index-url"
+    assert (str(dev.ROOT) in pip.arguments) == uses_pip
+    assert [dev.CONSTRAINTS in command for command in pip.commands] == ([] if uses_pip else [True])
 
 
 def test_failed_installation_is_retried(pip: Pip) -> None:
