@@ -19,6 +19,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import venv
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -38,7 +39,13 @@ CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
 RUFF = [["ruff", "check", "."], ["ruff", "format", "--check", "."]]
 LINT = [*RUFF, ["lint-imports"]]
 CHECKS = [*LINT, ["mypy"]]
-PYTEST = ["pytest", "-n", "3", "--dist", "loadfile", "--no-loadscope-reorder"]
+PYTEST = ["pytest", "--dist", "loadfile", "--no-loadscope-reorder"]
+MEMORY = "/dev/shm"
+MIN_FREE_MEMORY = 8e9  # bytes, for the files of all tests
+MALLOC_SETTINGS = (  # Use huge pages, and keep freed memory.
+    "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=0x4000000"
+    ":glibc.malloc.mmap_threshold=0x2000000:glibc.malloc.trim_threshold=0x10000000"
+)
 NEEDS_PINNED_VERSIONS = (
     "tests/end_to_end/test_wheel.py::test_container_commands_start_a_healthy_server"
 )
@@ -76,7 +83,8 @@ def main(arguments: list[str]) -> int:
     if not is_installed:
         print("The installation failed. See pip's message above and docs/index.md.")
         return 1
-    return run_steps(steps(task, options))
+    with fast_memory() if task == "test" else nullcontext():
+        return run_steps(steps(task, options))
 
 
 def run_with_other_python(versions: tuple[str, ...], arguments: list[str]) -> int:
@@ -150,6 +158,20 @@ def run_steps(commands: list[list[str]]) -> int:
 
 
 @contextmanager
+def fast_memory() -> Iterator[None]:
+    """Spare the tests page faults, which are slow in virtual machines, and syncs of small files."""
+    os.environ.setdefault("GLIBC_TUNABLES", MALLOC_SETTINGS)
+    can_run = os.access(MEMORY, os.W_OK) and not os.statvfs(MEMORY).f_flag & os.ST_NOEXEC
+    if not can_run or shutil.disk_usage(MEMORY).free < MIN_FREE_MEMORY:
+        yield
+        return
+    with tempfile.TemporaryDirectory(dir=MEMORY, ignore_cleanup_errors=True) as folder:
+        given = os.environ.get("PYTEST_ADDOPTS", "")
+        os.environ["PYTEST_ADDOPTS"] = f"--basetemp={folder}/test {given}"
+        yield
+
+
+@contextmanager
 def warm_up() -> Iterator[None]:
     """Fill the bytecode and Numba caches while mypy's first run leaves the other cores idle.
 
@@ -172,10 +194,12 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     if "--quick" in options:  # One process, since each worker would import everything again.
         return [*RUFF, ["pytest", *others]]
     selection = "not soak" if "--slow" in options else "not slow and not soak"
+    # Slow tests often wait, so a third worker pays even on two cores.
+    pytest = [*PYTEST, "-n", "3" if "--slow" in options or (os.cpu_count() or 1) > 2 else "2"]
     if UNPINNED.keys() & options:  # Types are only checked against the pinned versions.
         lint = LINT if "--newest" in options else []
-        return [*lint, [*PYTEST, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
-    return [*CHECKS, [*PYTEST, "-m", selection, *others]]
+        return [*lint, [*pytest, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
+    return [*CHECKS, [*pytest, "-m", selection, *others]]
 
 
 def ensure_environment(extras: str) -> bool:

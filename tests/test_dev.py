@@ -35,7 +35,7 @@ def pip(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pip:
     monkeypatch.setattr(dev.subprocess, "check_output", lambda *_, **__: pip.config)
     monkeypatch.setattr(dev.subprocess, "call", pip.call)
     monkeypatch.setattr(dev.sys, "platform", "linux")
-    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(dev.os, "environ", {**dev.os.environ, "PATH": str(tmp_path)})
     return pip
 
 
@@ -89,8 +89,8 @@ def test_test_dependencies_are_installed_once_and_only_for_the_tests(pip: Pip) -
     [([], {"slow", "soak"}), (["--slow"], {"soak"})],
 )
 def test_each_tier_excludes_the_slower_ones(options: list[str], excluded: set[str]) -> None:
-    *command, flag, selection, extra = dev.steps("test", [*options, "-x"])[-1]
-    assert (command, flag, extra) == (dev.PYTEST, "-m", "-x")
+    *command, _, flag, selection, extra = dev.steps("test", [*options, "-x"])[-1]
+    assert (command, flag, extra) == ([*dev.PYTEST, "-n"], "-m", "-x")
     assert {term.removeprefix("not ") for term in selection.split(" and ")} == excluded
 
 
@@ -127,6 +127,15 @@ def test_newest_versions_are_installed_without_constraints(pip: Pip, other, monk
     assert dev.main(["test", "--newest", other]) == 0
     assert {"--upgrade", "-c", "--resolution"} & set(commands[0]) == {"--upgrade"}
     assert {"--newest", other} & set(commands[-1]) == {other}
+
+
+@pytest.mark.parametrize("has_room", [False, True])
+def test_files_of_tests_stay_in_memory_if_it_has_room(pip: Pip, tmp_path, monkeypatch, has_room):
+    monkeypatch.setattr(dev, "MEMORY", str(tmp_path))
+    monkeypatch.setattr(dev, "MIN_FREE_MEMORY", 0 if has_room else float("inf"))
+    with dev.fast_memory():
+        assert (f"--basetemp={tmp_path}" in dev.os.environ.get("PYTEST_ADDOPTS", "")) == has_room
+    assert not list(tmp_path.iterdir())
 
 
 def write_script(file: Path, code: str) -> None:

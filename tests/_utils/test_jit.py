@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import pytest
+
 from fedkd._utils.jit import jit_compile
 
 SOURCE = """
@@ -12,6 +14,7 @@ def divide(a, b):
 """
 
 
+@pytest.mark.slow
 def test_jit_compile_works_without_a_cache_directory():
     names: dict[str, object] = {}
     exec(compile(SOURCE, "no source file", "exec"), names)

@@ -90,6 +90,7 @@ def test_aggregation_rules_match_unweighted_formulas_on_repeated_teachers(case):
         assert_matches(actual, probs, normalized(expected), 1e-7 * (rule == "median"))
 
 
+@pytest.mark.slow
 @property_settings
 @given(inputs())
 def test_teacher_weights_and_class_prior_correction_match_formulas(case):

@@ -234,6 +234,7 @@ def test_class_of_an_excluded_client_is_reported(fields, expected):
     assert [notice.details["classes"] for notice in notices] == expected
 
 
+@pytest.mark.slow
 def test_teacher_with_one_sample_per_class_is_not_left_untrained(tmp_path):
     folder = prepare_run(
         small(tmp_path, public=True, privacy={"min_document_frequency": 1}), 0

@@ -43,6 +43,7 @@ def attack_auc(kind: str, records_per_person: int = 1, *, grouped: bool = False,
     return roc_auc_score(np.arange(NUM_NAMES) < NUM_PEOPLE, odds[:NUM_NAMES])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["texts", "table"])
 def test_names_in_one_record_are_hidden_by_default(kind):
     # Guessing has a standard deviation of 0.065 with 40 names of each kind.

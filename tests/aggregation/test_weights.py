@@ -50,6 +50,7 @@ def test_weighting_scheme_matches_its_formula(scheme: WeightingScheme, formula: 
         )
 
 
+@pytest.mark.slow
 @property_settings
 @given(st.sampled_from(SCHEMES), st.integers(0, 2**32 - 1), st.permutations(range(4)))
 def test_weights_are_normalized_and_equivariant_to_teacher_order(

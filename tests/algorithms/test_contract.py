@@ -139,6 +139,7 @@ def test_faulty_algorithm_fails(tmp_path, check, settings):
         check_algorithm(toy(tmp_path, **settings), checks=[check])
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_runtime_that_trusts_the_bound_fails(tmp_path, monkeypatch):
     monkeypatch.setattr(ClippedSums, "clip", lambda self, x: (self.scale * x).astype(np.int64))

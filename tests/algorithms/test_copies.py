@@ -89,6 +89,7 @@ def test_every_built_in_algorithm_has_a_case():
     assert sorted({case.split()[0] for case in CASES}) == BUILT_IN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "case", [pytest.param(c, marks=() if c in FAST else pytest.mark.slow) for c in CASES]
 )

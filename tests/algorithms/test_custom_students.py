@@ -95,6 +95,7 @@ def test_student_learns_the_algorithms_labels_and_not_the_generators(tmp_path, m
     assert accuracy("shifted") < 0.2
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_clients_receive_the_fitted_student(tmp_path, monkeypatch):
     seen = []

@@ -121,6 +121,7 @@ def test_edited_teachers_are_refused_and_both_remedies_take_effect(tmp_path):
     assert max(accuracy["client"], accuracy["targets"]) < 0.5 < accuracy["nowhere"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [EditOwnReplies(), EditOwnLabels()])
 @pytest.mark.whole_run
 def test_lone_plugin_with_a_fixed_method_learns_from_its_edited_replies(tmp_path, algorithm):

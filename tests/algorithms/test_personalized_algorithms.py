@@ -43,6 +43,7 @@ def run(out, algorithm):
     return fedkd.run(scenario | {"algorithm": algorithm}, teachers=teacher)
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_each_client_gets_its_own_input_of_any_length(tmp_path, monkeypatch):
     monkeypatch.setattr("server.protocol.chunk_bytes", lambda _: 16)
@@ -71,6 +72,7 @@ def test_check_refuses_masks_even_if_only_a_later_optional_step_has_such_inputs(
         fedkd.plan(toy(tmp_path, "echo"), secure)
 
 
+@pytest.mark.slow
 def test_ktpfl_learns_which_clients_agree(tmp_path):
     load_plugins([EXAMPLES / "ktpfl.py"])
     inputs = to_inputs(X.reshape(-1, 4))

@@ -86,6 +86,7 @@ def test_own_function_decides_what_leaves_a_client_with_and_without_masks(tmp_pa
         assert len(hard["each"]) == (1 if is_masked else 3)
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_own_function_cannot_read_private_test_data(tmp_path):
     class Peeking(OneShot):

@@ -48,6 +48,7 @@ def test_speed_report_matches_the_committed_results():
     assert report.PAGE.read_text("utf-8") == report.render()
 
 
+@pytest.mark.slow
 def test_pages_and_plot_match_the_committed_results():
     hint = "Run `python -m benchmarks --render`."
     for page in pages.pages():

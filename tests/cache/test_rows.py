@@ -112,6 +112,7 @@ def assert_same_as_trained(compare, monkeypatch, results, algorithms, changes):
     assert summary == read_json(again.folder / "summary.json")
 
 
+@pytest.mark.slow
 def test_only_new_rows_are_trained(compare):
     first, _ = compare([FD])
     assert compare([FD, PROTO])[1] == ["fedproto"]
@@ -166,12 +167,14 @@ def test_reused_run_of_two_methods_can_be_audited(compare, monkeypatch):
     assert trained == [] and audit_run(results.seeds[0].root)
 
 
+@pytest.mark.slow
 def test_changed_data_file_trains_again(compare, tmp_path):
     compare([FD])
     write_data(tmp_path / "data.csv", seed=1, size=VALIDATED_SIZE)
     assert compare([FD, PROTO])[1] == ["fd", "fedproto"]
 
 
+@pytest.mark.slow
 def test_fresh_trains_again(compare):
     compare([FD])
     assert compare([FD, PROTO], fresh=True)[1] == ["fd", "fedproto"]
@@ -198,6 +201,7 @@ def test_edited_plugin_trains_only_its_own_row(version, edited, compare, tmp_pat
     assert run_in_new_process() == ["mine"]
 
 
+@pytest.mark.slow
 def test_own_method_trains_no_built_in_student_that_shares_its_run(compare):
     class Mine(CrossEntropy):
         """Its loss could read anything."""
@@ -207,6 +211,7 @@ def test_own_method_trains_no_built_in_student_that_shares_its_run(compare):
     assert computed(compare([ONE_SHOT], changes)[0].folder) == {"rows": 1, "students": 1}
 
 
+@pytest.mark.slow
 def test_class_in_memory_is_trained_each_time_but_not_the_rows_beside_it(compare):
     class Mine(FDAlgorithm):
         """Its code has no file to hash."""
@@ -229,6 +234,7 @@ def test_interrupted_row_is_cached_only_once_it_has_finished(compare, monkeypatc
     assert compare([FD], {"name": "third"})[1] == []
 
 
+@pytest.mark.slow
 def test_row_that_resumed_with_other_code_is_not_cached(compare, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(ClientModel, "train", Mock(side_effect=KeyboardInterrupt))
@@ -239,6 +245,7 @@ def test_row_that_resumed_with_other_code_is_not_cached(compare, monkeypatch):
     assert compare([FD], {"name": "other"})[1] == ["fd"]
 
 
+@pytest.mark.slow
 def test_row_that_lost_a_client_to_a_crash_is_not_cached(compare, monkeypatch):
     train = ClientModel.train
     crashes = [MemoryError(), MemoryError()]

@@ -130,6 +130,7 @@ def test_sweep_over_students_trains_and_queries_each_teacher_once(tmp_path, monk
     assert queried.count(max(queried, key=len)) == 1
 
 
+@pytest.mark.slow
 def test_new_client_and_refreshed_data_train_one_teacher_each(tmp_path):
     public, *files = (write_data(tmp_path / f"{i}.csv", i, 45) for i in range(4))
     common = {"clients": None, "data.transfer.source": public, "run.baselines": False}
@@ -149,6 +150,7 @@ def test_added_method_trains_only_its_student(tmp_path):
     assert computed(complete(second).root) == {"students": 1}
 
 
+@pytest.mark.slow
 def test_private_releases_are_identical_after_cache_corruption(tmp_path):
     first = outcome(complete(tiny(tmp_path, PATE)))["ledger"]
     assert any(epsilon and checksum for _, _, checksum, _, epsilon in first)

@@ -46,6 +46,7 @@ def test_check_and_finished_rerun_import_no_training_or_plotting_libraries(tmp_p
     assert not imported_by("run", file) & unused
 
 
+@pytest.mark.slow
 def test_rerun_rewrites_the_report_only_after_a_change(tmp_path):
     scenario = tiny(tmp_path, {"run.baselines": False})
     results = run_scenario(scenario)
@@ -85,6 +86,7 @@ def test_run_on_cached_embeddings_saves_a_standalone_student_without_transformer
     np.testing.assert_allclose(logits.softmax(1), expected, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_known_encoder_is_loaded_on_use_and_never_confused_with_an_edited_one(tiny_bert, tmp_path):
     name = str(shutil.copytree(tiny_bert, tmp_path / "encoder"))
     first = open_sentence_encoder(name)

@@ -57,6 +57,7 @@ def test_pos_label_has_the_type_of_the_labels(labels):
     assert student.pos_label == labels[0] and type(student.pos_label) is type(labels[0])
 
 
+@pytest.mark.slow
 def test_pos_label_must_be_one_of_two_classes(tmp_path):
     with raises(ValueError, key="pos_label", value="Cancer"):
         distill(pos_label="Cancer")

@@ -151,6 +151,7 @@ def test_distill_matches_classes_and_teachers_by_name(named, plain):
     np.testing.assert_allclose(actual.predict_proba(PROBS), expected.predict_proba(PROBS))
 
 
+@pytest.mark.slow
 def test_loss_and_saved_student_agree_on_which_error_is_expensive(tmp_path):
     cost = [[0, 9], [1, 0]]  # A missed fraud costs as much as nine false alarms.
     missed_fraud = knot_loss(torch.tensor([[-20.0, 20]]), [0], cost, ce_weight=0)

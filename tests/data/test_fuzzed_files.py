@@ -75,6 +75,7 @@ def corrupt(content: bytes, rng: random.Random) -> bytes:
     return bytes(changed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "trials", [pytest.param(150, id="some"), pytest.param(1000, id="many", marks=pytest.mark.soak)]
 )

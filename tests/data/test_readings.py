@@ -136,6 +136,7 @@ def test_declared_categories_are_not_missing_values(schema_of, names, ordered):
     assert read(schema_of({"x": ["NA", "EU"] * 5}), ["NA"]) == [""]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:One column nearly determines")
 def test_a_saved_student_tells_a_category_called_none_from_a_missing_value(tmp_path):
     y = np.arange(120) % 3

@@ -156,6 +156,7 @@ def test_mixing_the_cells_of_rows_keeps_differences_in_their_range():
         assert set(gaps(mixed)) <= set(range(21))
 
 
+@pytest.mark.slow
 def test_models_encode_the_difference_like_a_column_that_holds_it():
     table = {"end": [105, 4020, None, 7, 9], "start": [100, 4000, 3, None, -999]}
     plain = {"name": "end", "type": "integer", "constraints": {"minimum": 0, "maximum": 20}}

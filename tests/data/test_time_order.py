@@ -58,6 +58,7 @@ def test_sorted_tables_raise_no_alarm(load):
         assert not is_in_time_order(Samples.of(x[order], y[order]))
 
 
+@pytest.mark.slow
 def test_a_table_sorted_by_any_column_is_no_time_series_however_correlated_they_are():
     x, y = load_breast_cancer(return_X_y=True)
     for column in x.T:

@@ -175,6 +175,7 @@ def test_student_uses_only_the_text_column_of_a_dataframe_row():
     assert tuple(student.predict(row)) == ("high",)
 
 
+@pytest.mark.slow
 def test_default_student_learns_from_three_dimensional_arrays():
     images = np.kron(np.eye(3, 8)[Y].reshape(-1, 2, 4), np.full((4, 2), 255)).astype(np.uint8)
     result = fedkd.distill([FRAME, FRAME], images, epochs=20)

@@ -244,6 +244,7 @@ def test_forest_draws_another_sample_for_each_tree():
     assert len({tree.tree_.value[0, 0, 0] for tree in forest.estimators_}) == 5
 
 
+@pytest.mark.slow
 def test_boosting_stops_early_on_soft_labels_that_are_noise():
     noise = np.random.default_rng(1).dirichlet([1, 1], len(ROWS))
     with warnings.catch_warnings(action="ignore", category=RuntimeWarning):

@@ -9,6 +9,7 @@ from fedkd._utils.files import read_json
 from tests.end_to_end.small import brief, run, small
 
 
+@pytest.mark.slow
 def test_honest_clients_are_not_flagged_as_outliers(public_run):
     clients = read_json(public_run.result)["clients"].values()
     assert [client["outlier"] for client in clients] == [False] * 4

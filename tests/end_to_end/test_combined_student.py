@@ -90,6 +90,7 @@ def result(tmp_path_factory, encoder):
     return fit(tmp_path_factory.mktemp("run"), encoder, **{"clients.evaluate_student": True})
 
 
+@pytest.mark.slow
 def test_student_is_the_mean_of_the_plain_student_and_a_discriminant(result, tmp_path):
     plain = fit(tmp_path, None, **{"clients.evaluate_student": True})
     texts = TEST["text"].tolist()
@@ -106,6 +107,7 @@ def test_student_is_the_mean_of_the_plain_student_and_a_discriminant(result, tmp
     assert np.corrcoef(oracle.decision_function(vectors[300:]), log_odds)[0, 1] > 0.9
 
 
+@pytest.mark.slow
 def test_line_that_rare_words_recommends_ends_that_warning(tmp_path, encoder):
     ROWS.to_csv(tmp_path / "rows.csv", index=False)
     values = SCENARIO | {"data": {"source": str(tmp_path / "rows.csv")}}
@@ -235,6 +237,7 @@ def test_unsupported_settings_are_refused_by_their_key(encoder, tables, key):
     assert key in {error.key for error in caught.value.flatten()}
 
 
+@pytest.mark.slow
 def test_pairs_a_missing_encoder_and_distill_are_refused(tmp_path, encoder):
     with raises(ModelError, key="student.encoder"):
         fit(tmp_path, str(tmp_path / "missing"))

@@ -91,6 +91,7 @@ def test_id_that_repeats_for_only_some_people_is_the_group():
     assert roles.group == "uniquepid"
 
 
+@pytest.mark.slow
 def test_headings_and_classes_are_spelled_as_most_sites_do(fit):
     first = patients(0, 60).rename(columns={"age": "Age"})
     first["label"] = first.label.str.title()

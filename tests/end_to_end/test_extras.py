@@ -82,6 +82,7 @@ def test_site_needs_the_extra_of_its_teacher(uninstall, tmp_path):
         run_cli("check", client)
 
 
+@pytest.mark.slow
 def test_site_needs_the_extra_of_a_student_that_it_receives(uninstall, tmp_path):
     client = deploy_reviews(tmp_path / "deployment", "allow = ['defaults', 'student_evaluation']")
     job = submit(tmp_path / "deployment", "clients.evaluate_student=true")

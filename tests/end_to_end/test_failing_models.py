@@ -58,6 +58,7 @@ def test_simulation_fails_if_all_clients_refuse_the_student(tmp_path, monkeypatc
     assert teachers(run(scenario), 2)  # Nothing is lost: the run resumes, and takes its rounds.
 
 
+@pytest.mark.slow
 def test_simulation_fails_if_no_client_can_train_from_the_student(tmp_path, monkeypatch):
     monkeypatch.setattr(LocalData, "teach", lambda *args, **kwargs: 1 / 0)
     with raises(ModelError, code="student_refused", mentions="ZeroDivisionError"):
@@ -118,6 +119,7 @@ def test_diverged_student_stops_a_run(tmp_path, rounds):
         run(skewed(tmp_path, student=FAST | EXPLODING, algorithm=rounds))
 
 
+@pytest.mark.slow
 def test_nan_weights_from_a_plugins_own_loop_stop_a_simulation(tmp_path, monkeypatch):
     predict = ClientModel.logits
 
@@ -169,6 +171,7 @@ def test_real_checkpoint_takes_its_rounds(tmp_path):
     assert not events(folder, event="unusable reply")
 
 
+@pytest.mark.slow
 def test_diverged_sub_teacher_stops_a_simulation_instead_of_abstaining(tmp_path):
     data = {
         "source": "generated:moods",

@@ -71,6 +71,7 @@ def test_malicious_client_reply_cases_have_68_distinct_names():
     assert len(names) == len(set(names)) == 68
 
 
+@pytest.mark.slow
 def test_hostile_predictions_do_not_block_storing_valid_ones(tmp_path):
     num_samples, hostile = 64, list(PREDICTIONS.values())
     public = PublicSet("transfer", ["text"] * num_samples, num_samples)

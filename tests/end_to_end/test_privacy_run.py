@@ -111,6 +111,7 @@ def test_resumed_run_spends_same_budget_as_uninterrupted_run(message, budget_run
     check_ledgers_match(compare_ledgers(folder.root))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hard_labels")
 def test_clients_send_only_predictions_and_metrics_under_every_mechanism(tmp_path):
     mechanisms = (
@@ -175,6 +176,7 @@ def assert_no_weights_sent(folder: RunDirectory, stream: bytes) -> None:
                 assert tensor.ravel()[:8].tobytes() not in stream, f"weights {name} leaked"
 
 
+@pytest.mark.slow
 def test_check_command_prints_guarantees_and_rejects_large_delta(tmp_path):
     privacy = {
         "epsilon": 3,

@@ -213,6 +213,7 @@ def test_check_plans_votes_at_any_noise_unless_a_client_declines(tmp_path, chang
     assert bool(grades - {"some_loss"}) == (changes["privacy.epsilon"] < 1)
 
 
+@pytest.mark.slow
 def test_client_can_decline_votes_that_the_scenario_names(tmp_path):
     folder = run(hospitals(tmp_path, **QUICK | DECLINED | {"algorithm.name": "votes"}))
     (entry,) = charges(folder)
@@ -230,6 +231,7 @@ def test_resumed_run_keeps_its_stored_split(tmp_path):
     assert entry["epsilon_spent"] == pytest.approx(1, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_check_refuses_rounds_that_cannot_be_had(tmp_path):
     with raises(PolicyError, key="privacy.allow", value=["client-1"]):
         make_plan(hospitals(tmp_path, method=[{"name": "lelp"}], **DECLINED))

@@ -146,6 +146,7 @@ def test_unapproved_job_waits_until_it_is_canceled(deployment, tmp_path):
     assert not list(deployment.server.parent.rglob("ledger.jsonl"))
 
 
+@pytest.mark.slow
 def test_mixed_teachers_match_inline_and_private_data_stays_in_place(deployment, tmp_path):
     overrides = [table | {"clients": [i]} for i, table in enumerate(MIXED_TEACHERS["override"])]
     server = {"source": str(write_server_csv(tmp_path / "own.csv"))}
@@ -280,6 +281,7 @@ def test_health_and_metrics_need_no_token(deployment, ports):
     assert values["fedkd_client_online", NAMES[0]] == 1
 
 
+@pytest.mark.slow
 def test_down_stops_all_processes_and_releases_the_port(deployment, ports):
     assert all(map(daemon.down, (*deployment.clients, deployment.server)))
     assert not processes_of(deployment.server.parent)

@@ -153,6 +153,7 @@ def test_later_rows_may_exceed_a_drafted_schema_and_get_one_warning():
         build_federation(clinic(earlier, schema=draft | {"origin": "declared"}, source=source), 0)
 
 
+@pytest.mark.slow
 def test_infinity_is_missing_in_any_form_and_in_the_exported_graph():
     from onnxruntime import InferenceSession
 

@@ -45,6 +45,7 @@ def student(results):
     return read_json(results.seeds[0].result)["hashes"]["student"]
 
 
+@pytest.mark.slow
 def test_noise_depends_on_the_secret_the_data_and_the_policy(tmp_path):
     folder = prepare_run(tiny(tmp_path, VOTES), 0).client(0)
     other_run = prepare_run(tiny(tmp_path, VOTES, {"name": "other"}), 0).client(0)
@@ -67,6 +68,7 @@ def test_lost_secret_is_neither_replaced_nor_ignored(tmp_path):
         noise(prepare_run(scenario, 0).client(0))
 
 
+@pytest.mark.slow
 def test_only_runs_with_dp_have_a_secret_and_then_every_client_does(tmp_path):
     for changes in ({}, VOTES | SEEDED):
         assert not list(prepare_run(tiny(tmp_path, changes), 0).root.rglob(KEY_FILE))

@@ -70,6 +70,7 @@ def test_labels_weigh_less_only_in_a_small_cohort():
     assert label_weight(1 / 3, 400, num_classes=2) == pytest.approx(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_rows", "is_skipped"), [(36, True), (300, False)])
 def test_check_says_if_no_statistics_would_be_requested(tmp_path, num_rows, is_skipped):
     cohort(num_rows, 40).to_csv(tmp_path / "rows.csv", index=False)

@@ -104,6 +104,7 @@ def test_models_without_a_pretrained_limit_are_measured(bert):
     assert (note.code, note.details["unknown"]) == ("text_loss", 0.75)
 
 
+@pytest.mark.slow
 def test_check_warns_about_a_script_that_the_encoder_lacks(bert, tmp_path):
     config = scenario(tmp_path, (FOOD, SPORT), "", student={"model": "encoder", "name": bert})
     plan = make_plan(config)

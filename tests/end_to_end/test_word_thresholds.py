@@ -104,6 +104,7 @@ def plan_items(scenario) -> list[str]:
     return [item for _, item in fedkd.plan(scenario).releases]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("route", "minimum", "threshold"),
     [
@@ -160,6 +161,7 @@ def test_check_states_the_threshold_of_lists_and_statistics(tmp_path, minimum, t
     assert stated_for(items, "words") == stated_for(items, "text_statistics") == {threshold}
 
 
+@pytest.mark.slow
 def test_check_forecasts_the_words_that_a_higher_threshold_withholds(tmp_path):
     def warnings(minimum):
         found = fedkd.plan(review_scenario(tmp_path, minimum)).warnings
@@ -193,6 +195,7 @@ def test_audit_attacks_the_statistics_with_the_same_threshold(tmp_path, minimum,
     assert set(filter(counted.__getitem__, PEOPLE)) == names_of(threshold)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("minimum", "threshold"), [(1, 5), (RAISED, RAISED)])
 def test_topic_site_lists_the_words_that_check_states(tmp_path, minimum, threshold):
     sites = themed_sites()

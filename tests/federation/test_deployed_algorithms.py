@@ -123,6 +123,7 @@ def value(reply):
     return reply[ARRAYS]["x"].numpy()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("overrides", [(), COUNT, (*COUNT, SECURE)])
 @pytest.mark.whole_run
 def test_requests_outside_the_schedule_are_refused_and_charge_nothing(root, overrides):
@@ -159,6 +160,7 @@ def test_exact_clipped_sums_are_computed_once(root):
     assert server.ledger.samples_released == 1
 
 
+@pytest.mark.slow
 def test_total_size_that_no_peer_signs_cannot_reach_a_secure_sum(root):
     job = Server(root, "algorithm.name=weigh-locally").job
     with raises(PolicyError, key="privacy.secure_aggregation"):
@@ -185,6 +187,7 @@ def test_client_with_masks_takes_no_input_of_its_own(root, is_secure):
         assert value(server.step(2, "echo")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_server_cannot_predict_the_random_numbers_of_a_deployed_step(root, monkeypatch):
     monkeypatch.setattr(
@@ -198,6 +201,7 @@ def test_server_cannot_predict_the_random_numbers_of_a_deployed_step(root, monke
     assert len(draws) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_skipped_stateful_step_cannot_be_taken_later(root):
     server = Server(root)
@@ -219,6 +223,7 @@ def test_interrupted_step_reveals_nothing_and_starts_from_the_same_state(root, m
     assert [value(server.step(index)) for index in (2, 1)] == [3, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
     server = Server(root)
@@ -232,6 +237,7 @@ def test_retries_of_a_failing_step_pause_only_that_step(root, monkeypatch):
     assert value(server.step(1)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_each_failing_step_counts_once_toward_a_pause(root, monkeypatch):
     monkeypatch.setattr("clients.refusals.MAX_REDACTED_REFUSALS", 2)
@@ -243,6 +249,7 @@ def test_each_failing_step_counts_once_toward_a_pause(root, monkeypatch):
     assert_refused(server.ask("query.describe"), PolicyError, code="too_many_refusals")
 
 
+@pytest.mark.slow
 def test_client_derives_its_schedule_once(root):
     server = Server(root)
     client = load_client(server.client / "state" / server.job.id / "0")
@@ -366,6 +373,7 @@ def test_statistics_are_steps_of_the_same_schedule_on_both_sides(root):
     assert list(planned.kinds) == list(client.full_schedule.kinds) == ["table_statistics", "add"]
 
 
+@pytest.mark.slow
 def test_review_and_check_list_the_steps_and_their_risk(root):
     lines = review(root / "clients/a")
     assert details(lines, "release", "kind") == {"describe", "add"}

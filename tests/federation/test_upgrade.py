@@ -54,6 +54,7 @@ def test_only_an_outdated_job_can_have_a_removed_setting(tmp_path):
             approve(client, capped)
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 @pytest.mark.parametrize("offset", [-1, 1])
 def test_client_refuses_a_job_of_another_protocol(tmp_path, offset):
@@ -101,6 +102,7 @@ def test_consent_in_advance_lapses_with_its_protocol(tmp_path):
     assert not receive_job(client, submit(root).to_bytes())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_approved", [False, True])
 def test_standing_policy_waits_for_the_operator_under_a_new_protocol(tmp_path, has_approved):
     with other_protocol():
@@ -131,6 +133,7 @@ def test_student_budget_and_private_teacher_outlive_their_protocol(tmp_path, mec
     assert sum(event.count for event in events) == spent.count * (1 if is_reused else 2)
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_run_that_is_too_old_to_read_keeps_its_student_and_ledger(tmp_path):
     deploy_reviews(root := tmp_path / "d")

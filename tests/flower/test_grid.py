@@ -59,6 +59,7 @@ def flaky_server() -> SimpleNamespace:
     )
 
 
+@pytest.mark.slow
 def test_grid_retries_server_error_and_isolates_unreadable_reply(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -182,6 +182,7 @@ def test_node_serves_a_scenario_with_one_roster(index, changes, code, app):
     assert_refused(app.ask(JOIN, fields | {"roster": json.dumps(roster)}), PolicyError, code=code)
 
 
+@pytest.mark.slow
 def test_renaming_a_peer_gets_no_second_job(app):
     shutil.rmtree(app.root / "server")
     app.change(2, name="other", folder=app.root / "other")
@@ -231,6 +232,7 @@ def test_errors_in_the_data_or_its_loader_stay_on_the_node(app, caplog):
     assert "secret" in caplog.text and "secret" not in str(invalid)
 
 
+@pytest.mark.slow
 def test_model_exception_text_stays_on_the_node(tmp_path):
     def predict(rows):
         assert len(rows) < 100, "secret"
@@ -279,6 +281,7 @@ def test_node_answers_one_request_per_round(finished):
     assert_refused(reweighted, PolicyError, key="total_samples")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "stray", "kind"),
     [
@@ -307,6 +310,7 @@ def test_one_record_does_not_change_how_the_others_are_read(tmp_path, values, st
     np.testing.assert_array_equal(read("mixed", [stray, *cells[1:]]), read("plain", cells))
 
 
+@pytest.mark.slow
 def test_node_with_groups_protects_people_although_the_job_names_none(tmp_path):
     x = SITES[0][["a", "b"]].to_numpy()
     triple = (x, SITES[0].label.to_numpy(), np.arange(len(x)) // 3)

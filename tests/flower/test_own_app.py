@@ -249,6 +249,7 @@ def test_misconfigured_node_costs_only_its_own_contribution(tmp_path):
     assert any("site-0" in warning for warning in result.warnings)
 
 
+@pytest.mark.slow
 def test_nodes_evaluate_the_student_on_their_test_sets(tmp_path):
     scenario = UNWEIGHTED | {"clients.evaluate_student": True}
     policy = ONE_ROUND | {"allow": ["defaults", "student_evaluation"]}

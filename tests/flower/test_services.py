@@ -177,6 +177,7 @@ def test_job_waits_for_review_once_there_is_space_and_until_it_is_canceled(clien
         assert pending_jobs(client.folder) == pending
 
 
+@pytest.mark.slow
 def test_full_disks_are_reported_and_refuse_work_until_they_are_freed(server, client, monkeypatch):
     with monkeypatch.context() as full:
         full.setattr("fedkd.app.deploy.status.free_bytes", lambda _: 7)
@@ -263,6 +264,7 @@ def test_server_refuses_oversized_and_incompatible_requests(client):
     assert client.monitor.status.error_code == "version_mismatch"
 
 
+@pytest.mark.slow
 def test_client_can_only_push_replies_under_its_node_id(server, client):
     sender = client.connection.node
     with requesting(server, client, SMALL):
@@ -335,6 +337,7 @@ def test_submitter_gets_the_reason_for_a_failed_connection(server, tmp_path):
             JobClient(**valid | change).jobs()
 
 
+@pytest.mark.slow
 def test_proxy_variables_do_not_affect_loopback_and_are_left_alone(server, client, monkeypatch):
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     monkeypatch.setenv("all_proxy", "socks4://127.0.0.1:1")
@@ -360,6 +363,7 @@ def test_clocks_may_differ_by_two_minutes(server, client, monkeypatch, seconds):
         assert "arrays" in exchange(server, client, SMALL)
 
 
+@pytest.mark.slow
 def test_reply_does_not_expire_by_the_clock_of_the_client(server, client, monkeypatch):
     with requesting(server, client, SMALL) as replies:
         later = datetime.now(UTC) + timedelta(days=1)
@@ -387,6 +391,7 @@ def intercept(monkeypatch, proxy):
     monkeypatch.setattr(flower_node, "MAX_BACKOFF", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reaches_server", [False, True])
 def test_exchange_survives_a_failure_of_each_request(server, client, monkeypatch, reaches_server):
     seen = set()
@@ -450,6 +455,7 @@ def test_client_stops_serving_until_its_reply_can_pass(
     assert restart(client).monitor.status.error is None
 
 
+@pytest.mark.slow
 def test_upload_that_is_too_slow_for_flower_is_an_outage(server, client, monkeypatch):
     def stall(request, forward):
         if request.url.path.endswith("push-object") and PROBE_HEADER not in request.headers:
@@ -472,6 +478,7 @@ def test_upload_that_is_too_slow_for_flower_is_an_outage(server, client, monkeyp
     assert "arrays" in exchange(server, client, SMALL)
 
 
+@pytest.mark.slow
 def test_reply_to_a_stopped_run_does_not_block_the_client(server, client):
     with requesting(server, client, SMALL, timeout=0.5):
         request, _ = wait_for(client.connection.receive)
@@ -479,6 +486,7 @@ def test_reply_to_a_stopped_run_does_not_block_the_client(server, client):
         client.connection.send(Message(SMALL, reply_to=request))
 
 
+@pytest.mark.slow
 def test_roster_changes_take_effect_without_a_restart(server, client):
     other = node.ClientService(client.folder.with_name("b"))
 

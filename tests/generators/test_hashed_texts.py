@@ -28,6 +28,7 @@ def noisy_total(noise_multiplier, rows=slice(None)):
     return {name: rng.normal(exact[name], noise_multiplier * SENSITIVITY) for name in exact}
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(st.integers(1, 13), st.lists(st.text() | st.text("ab .é\n\0"), max_size=3))
 @example(1, [" ".join(map(str, range(5000)))])  # Nearly all words collide.

@@ -88,6 +88,7 @@ def test_tiny_sites_count_fully_toward_the_event_rate():
     assert generator.class_counts[1] == pytest.approx(200, abs=25)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["embeddings", "text"])
 def test_class_with_three_people_per_site_is_learned(name):
     rng = np.random.default_rng(0)

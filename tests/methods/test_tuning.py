@@ -92,6 +92,7 @@ def test_knot_refuses_a_temperature_without_a_cross_entropy_term(options):
         parse_methods([MethodSpec(name="knot", temperature=2, **options)])
 
 
+@pytest.mark.slow
 def test_default_temperature_does_not_make_the_student_overconfident():
     """On noisy hard labels, training at a temperature of 2 alone would double the logits."""
     features, truth = linear_teacher(900)
@@ -132,6 +133,7 @@ def test_check_warns_about_lelp_with_a_linear_student(hidden_size, tmp_path):
     assert ("no_hidden_layer" in codes(federation.warnings)) == (hidden_size == 0)
 
 
+@pytest.mark.slow
 def test_warns_about_a_class_that_only_the_teachers_predict():
     features, probs = linear_teacher(300)
     learnable = train(KNOT(), features, probs, epochs=40)

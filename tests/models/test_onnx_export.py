@@ -126,6 +126,7 @@ def test_onnx_export_rejects_wrong_extension(tmp_path: Path) -> None:
         export_onnx(tmp_path, tmp_path / "model.bin")
 
 
+@pytest.mark.slow
 def test_onnx_export_does_not_overwrite_other_tokenizer(tiny_bert: str, tmp_path: Path) -> None:
     student, _ = random_student("encoder", tiny_bert, DEFAULT_LAYOUT)
     student.save(tmp_path / "student", LABELS)

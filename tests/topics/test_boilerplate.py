@@ -179,6 +179,7 @@ def test_deployed_site_keeps_its_footer_and_its_warning(tmp_path):
     assert not any(word.startswith("zq") for word in student.vocabulary)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, {"epsilon": 3}])
 def test_classifier_under_dp_only_warns(tmp_path, privacy):
     for name, frame in signed_sites().items():

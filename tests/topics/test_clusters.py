@@ -132,6 +132,7 @@ def test_subtracting_rounds_isolates_no_document(tmp_path, monkeypatch):
     assert all(length < 0.01 or length > 4.99 for length in lengths) and lengths.max() > 1
 
 
+@pytest.mark.slow
 @pytest.mark.whole_run
 def test_subtracting_rounds_would_defeat_a_threshold_on_each_sum(tmp_path, monkeypatch):
     """The control: a client that sums single documents, and withholds sums of fewer than five."""

@@ -183,6 +183,7 @@ def test_mismatched_sentence_encoder_is_rejected(tmp_path):
         fedkd.load_student(student).transform(TEXTS)
 
 
+@pytest.mark.slow
 def test_model_on_a_local_encoder_can_be_moved(tmp_path):
     bert = write_tiny_bert(tmp_path / "bert", ["a word3 here", "word7"])
     model = TopicModel(("a", "b"), np.ones(2), np.eye(2), np.eye(2, 32), bert)

@@ -213,12 +213,14 @@ def test_dp_needs_a_schema_and_offers_a_draft_that_runs(privacy):
     assert scenario.privacy.epsilon == 1 and DataSchema.read(scenario.data.schema_).is_drafted
 
 
+@pytest.mark.slow
 def test_schema_alone_selects_the_inputs():
     sites = [NORTH.assign(sex="f"), SOUTH.assign(sex="f")]
     scenario = inferred(sites, epsilon=1, schema=draft_schema([NORTH], ["age", "sex", "ill"]))
     assert scenario.data.input_columns == ("age", "sex")
 
 
+@pytest.mark.slow
 def test_continuous_label_keeps_other_measurements_and_needs_public_bins_under_dp():
     sites = [rows.assign(months=12 * rows.age) for rows in (NORTH, SOUTH)]
     assert inferred(sites, "age").data.input_columns == ("bp", "sex", "ill")
@@ -235,6 +237,7 @@ def test_repeated_headings_are_numbered_as_in_a_file():
     assert DataSchema.read(inferred(sites).data.schema_).names[:2] == ("age", "age.1")
 
 
+@pytest.mark.slow
 def test_run_takes_a_schema_as_an_object():
     schema = draft_schema([NORTH, SOUTH])
     for given in (schema, schema.to_dict()):

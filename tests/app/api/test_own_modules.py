@@ -207,6 +207,7 @@ def define(cell):
     return namespace["build"]
 
 
+@pytest.mark.slow
 def test_client_models_are_not_trained_with_a_factory_that_has_changed():
     def build():
         return nn.Sequential(nn.Flatten(), nn.Linear(10, width), nn.Linear(width, 2))

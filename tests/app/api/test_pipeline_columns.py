@@ -157,6 +157,7 @@ def test_unseen_categories_and_gaps_are_predicted_without_affecting_other_rows(e
     np.testing.assert_allclose(probs[:1], predict_proba(teacher, queries[:1]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("min_frequency", [1, 2])
 def test_pipeline_learns_no_rare_category_or_word(min_frequency):
     notes = [f"the patient was seen in room {i} and felt {y}" for i, y in enumerate(TABLE.outcome)]

@@ -172,6 +172,7 @@ def test_refusals_come_at_once_and_name_the_arguments(arguments, error, expected
     assert not list(Path().glob("runs/*/*/0"))
 
 
+@pytest.mark.slow
 def test_check_lists_all_missing_entries_and_no_optional_one():
     data = {"source": SITES, "label_column": "stars", "transfer": {"source": "public.csv"}}
     methods = [{"name": "knot", "weights": "bias"}, "lelp"]
@@ -209,6 +210,7 @@ def test_stored_lelp_run_keeps_its_linear_student():
     assert load_stored_scenario(file).student.settings == {"model": "bow"}
 
 
+@pytest.mark.slow
 def test_init_writes_the_allow_list_and_leaves_the_models_to_the_methods():
     run_cli("init", *SITES, "a.toml", "--public", "public.csv", "--share", "embeddings")
     scenario = load_scenario("a.toml", ["method.0.name=lelp"])

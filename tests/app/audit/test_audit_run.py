@@ -65,6 +65,7 @@ def audited(tmp_path_factory):
     return finished, result.output
 
 
+@pytest.mark.slow
 def test_audit_reports_metrics_for_every_client_and_attack(audited):
     finished, output = audited
     folder = finished.seeds[0]

@@ -33,6 +33,7 @@ def test_dp_sgd_teachers_pass_audit(run: Run, plain: AuditResult) -> None:
     assert result.pooled["confidence"].high < 0.69 < plain.pooled["confidence"].auc
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("hard_labels")
 def test_privacy_mechanism_is_applied_to_predictions_queried_by_the_audit(run: Run) -> None:
     folder = run(**SKEWED, privacy={"mechanism": {"name": "hard-labels"}})

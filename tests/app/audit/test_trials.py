@@ -73,6 +73,7 @@ def test_combined_attack_finds_what_only_the_embeddings_reveal():
     assert auc(leaking[:200], leaking[200:]) > 0.95
 
 
+@pytest.mark.slow
 def test_audit_attacks_a_run_that_sends_only_statistics(run):
     folder = run(data=SYNTHETIC, clients=TWO_CLIENTS, privacy={"statistics_only": True})
     result = audit_seed(folder)

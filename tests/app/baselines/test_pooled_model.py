@@ -156,6 +156,7 @@ def test_trees_fit_a_subset_of_a_table_that_is_too_large_to_be_dense(monkeypatch
     assert trees.estimator._predictors[0][0].nodes["count"][0] == 100
 
 
+@pytest.mark.slow
 def test_pooled_model_is_not_chosen_on_the_few_rows_of_early_stopping():
     """Those would be too few to show that trees win, or could prefer them by chance."""
     data = table(STRIPE[:150])

@@ -95,6 +95,7 @@ def test_run_writes_the_documented_result_keys_and_files(workspace):
     }
 
 
+@pytest.mark.slow
 def test_check_prints_the_plan_without_writing_files(tmp_path):
     (tmp_path / "tiny.toml").write_text(SCENARIO)
     result = fedkd("check", "tiny.toml", "--set", "method.0.weights=bias", cwd=tmp_path)
@@ -222,6 +223,7 @@ def test_user_errors_are_printed_without_a_traceback(arguments, fields, tmp_path
     assert "Traceback" not in result.stderr + result.stdout
 
 
+@pytest.mark.slow
 def test_cli_overrides_an_inherited_matplotlib_backend(tmp_path, monkeypatch):
     monkeypatch.setenv("MPLBACKEND", "module://matplotlib_inline.backend_inline")
     assert fedkd("scenarios", cwd=tmp_path).returncode == 0

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from fedkd._utils.file_hashes import hash_files
 from fedkd._utils.files import list_files
 from fedkd.app.cli.export import export
@@ -19,6 +21,7 @@ def test_export_requires_exactly_one_format(tmp_path):
         export(tmp_path, onnx=True, job=True)
 
 
+@pytest.mark.slow
 def test_onnx_export_does_not_modify_the_student_directory(tmp_path, monkeypatch):
     student = tmp_path / "student"
     texts = ["a good day", "a bad day"]

@@ -81,6 +81,7 @@ def test_init_detects_the_label_column_by_its_suffix(tmp_path):
     assert scenario.data.domain_column == "Store Name"
 
 
+@pytest.mark.slow
 def test_init_escapes_special_characters_in_toml(tmp_path):
     names = ('a "b"', "c\\d\x7f", "e\n# f = 1\x1b[1m")
     rows = [(review(n)[0], names[n % 3], "x") for n in range(90)]
@@ -101,6 +102,7 @@ def test_init_uses_class_names_from_parquet_metadata(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_init_applies_options_and_does_not_overwrite_a_scenario(tmp_path):
     rows = [(review(n)[0], review(n)[1], "ab"[n % 2]) for n in range(90)]
     data = write_csv(tmp_path / "two.csv", ("words", "mood", "shop"), rows)
@@ -193,6 +195,7 @@ def test_ordinal_labels_are_inferred_from_column_and_class_names(column, names, 
     assert infer_label_order(column, names) == dict(zip(names, positions, strict=False))
 
 
+@pytest.mark.slow
 def test_init_orders_a_likert_scale_but_not_numbered_topics(tmp_path):
     rows = [(n % 4 + 1, f"item {n}", review(n)[0]) for n in range(80)]
     news = init_scenario(
@@ -206,6 +209,7 @@ def test_init_orders_a_likert_scale_but_not_numbered_topics(tmp_path):
     assert survey.labels.values == {name: index for index, name in enumerate(scale)}
 
 
+@pytest.mark.slow
 def test_init_asks_whether_ambiguous_numbers_are_ordered(tmp_path, monkeypatch, capsys):
     rows = [(review(n)[0], n % 3 + 1) for n in range(60)]
     data = write_csv(tmp_path / "a.csv", ("text", "label"), rows)
@@ -277,6 +281,7 @@ def test_columns_are_only_guessed_if_one_stands_out(row, text, label):
     )
 
 
+@pytest.mark.slow
 def test_init_skips_the_unlabeled_test_file_of_a_kaggle_competition(tmp_path):
     (folder := tmp_path / "kaggle").mkdir()
     write_csv(folder / "train.csv", ("", "text", "target"), [(n, *review(n)) for n in range(60)])

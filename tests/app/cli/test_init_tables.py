@@ -101,6 +101,7 @@ def test_init_guesses_without_losing_a_column_and_names_the_option(frame, altern
     assert alternative in printed(capsys)
 
 
+@pytest.mark.slow
 def test_init_prompts_on_a_terminal(monkeypatch):
     replies = iter(["none", "id"])
     monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: next(replies))
@@ -304,6 +305,7 @@ def test_continuous_target_may_have_a_notation_and_a_missing_value_code(write):
     assert len(read) > 100 and set(read) <= set(cost[np.arange(300) % 10 > 0])
 
 
+@pytest.mark.slow
 def test_declared_missing_value_code_is_not_a_class():
     frame = patients(300).assign(outcome=lambda d: d.outcome.where(d.index % 10 > 0, "n.d."))
     scenario = init_table(frame)
@@ -313,6 +315,7 @@ def test_declared_missing_value_code_is_not_a_class():
     assert set(fedkd.plan("a.toml").class_names) == set(patients(300).outcome)
 
 
+@pytest.mark.slow
 def test_header_in_another_spelling_is_pointed_out():
     sites = [patients(60, seed) for seed in range(3)]
     init_sites([sites[0].rename(columns={"glucose": "glucose_"}), *sites[1:]])

@@ -46,6 +46,7 @@ def test_down_stops_descendants_and_a_restart_keeps_the_log(tmp_path, use_servic
         assert not is_alive(child)
 
 
+@pytest.mark.slow
 def test_failed_start_shows_the_log_and_leaves_no_process(tmp_path, use_service):
     use_service("raise SystemExit('final log line')")
     with raises(DeployError, code="start_failed", mentions="final log line"):
@@ -63,6 +64,7 @@ def test_stale_status_file_is_ignored(tmp_path, monkeypatch, pid):
     assert daemon.find_process(tmp_path) is None
 
 
+@pytest.mark.slow
 def test_service_in_another_pid_namespace_is_seen_and_its_namesake_is_spared(tmp_path, use_service):
     folder = hospitals.deploy(tmp_path, "") / "server"
     use_service("raise SystemExit('A second service was started.')")
@@ -109,6 +111,7 @@ def test_rotation_keeps_the_latest_logs_while_the_file_is_open(tmp_path, monkeyp
     assert contents == ["o", "mn", "kl", "ij", "gh", "ef"]
 
 
+@pytest.mark.slow
 def test_start_outlasts_only_a_brief_outage(tmp_path, use_service, monkeypatch):
     outage = """
 with open("status.json", "w") as file:

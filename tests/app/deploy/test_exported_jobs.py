@@ -184,6 +184,7 @@ def test_consent_runs_the_simulated_job_once_and_no_other(result):
     assert not receive_job(EAST, submit().to_bytes())
 
 
+@pytest.mark.slow
 def test_consent_needs_the_roster_and_the_reviewed_policy_and_data():
     enroll(trusting=())
     job = submit().to_bytes()
@@ -293,12 +294,14 @@ def test_sites_with_any_budget_complete_a_job_that_is_exported_again_with_dp(sec
         assert download(client, run)
 
 
+@pytest.mark.slow
 def test_consent_covers_a_start_from_an_earlier_student():
     enroll()
     job = Job(**dict(submit()) | {"ancestors": ("0" * 16,)}).to_bytes()
     assert receive_job(EAST, job)
 
 
+@pytest.mark.slow
 def test_log_says_why_the_consent_does_not_cover_a_job():
     enroll()
     with mock.patch("fedkd.app.deploy.approval.decisions.logger") as logger:
@@ -306,6 +309,7 @@ def test_log_says_why_the_consent_does_not_cover_a_job():
     assert logger.warning.call_args.args[-1].code == "other_job"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "size"), [(CONSENT, 317), ("--epsilon 1 --yes", 250)])
 def test_refreshed_application_has_the_new_size_unless_that_is_private(options, size):
     enroll(*(() if options == CONSENT else PRIVATE), east=options)
@@ -318,6 +322,7 @@ def test_refreshed_application_has_the_new_size_unless_that_is_private(options, 
         cli(f"deploy admit server {EAST}/application.json")
 
 
+@pytest.mark.slow
 def test_only_the_operator_sets_the_budget_and_accepts_collusion():
     privacy = "privacy.epsilon=50", "privacy.max_unmasked_epsilon=99", "privacy.spare_clients=0"
     invite(*privacy, SECURE, "algorithm={}", DECLARED)
@@ -358,6 +363,7 @@ def test_only_the_operator_says_who_the_people_are():
     assert tomllib.loads((EAST / "client.toml").read_text())["data"]["num_people"] == 50
 
 
+@pytest.mark.slow
 def test_job_with_dp_needs_a_declared_schema_at_every_door(result):
     options = "--set privacy.epsilon=1 --set algorithm={}"
     with raises(ScenarioError, key="data.schema", code="drafted_schema"):
@@ -375,6 +381,7 @@ def test_job_with_dp_needs_a_declared_schema_at_every_door(result):
     cli("deploy invite server east north south --job other/job.toml")
 
 
+@pytest.mark.slow
 def test_job_with_dp_needs_declared_bins():
     for seed, name in enumerate(SITES):
         stays(100, seed).to_csv(f"{name}.csv", index=False)
@@ -393,6 +400,7 @@ def with_patients(name="east"):
     rows.to_csv(f"{name}.csv", index=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "size"), [("patient_id", 50), ("false", 250), ("'\"\"'", 250)])
 def test_join_with_dp_asks_about_repeated_ids(answer, size):
     with_patients()
@@ -405,6 +413,7 @@ def test_join_with_dp_asks_about_repeated_ids(answer, size):
     assert read_json(EAST / "application.json")["num_samples"] == size
 
 
+@pytest.mark.slow
 def test_approval_with_dp_asks_about_ids_that_new_data_have():
     enroll(*PRIVATE, east="--epsilon 1 --yes")
     with_patients()
@@ -422,6 +431,7 @@ def test_approval_with_dp_asks_about_ids_that_new_data_have():
     approve_job(EAST, job.id)
 
 
+@pytest.mark.slow
 def test_job_that_expects_groups_needs_an_answer_even_without_dp():
     enroll()
     job = submit("data.group_column=patient")
@@ -437,6 +447,7 @@ def say_that_rows_are_people():
     file.write_text(file.read_text().replace("[data]\n", "[data]\ngroup_column = false\n"))
 
 
+@pytest.mark.slow
 def test_only_the_operator_accepts_client_level_accounting():
     patients(100, 9).drop(columns="outcome").to_csv("public.csv", index=False)
     public = "data.source=public.csv", "data.labeled=false", "data.transfer={}"
@@ -447,6 +458,7 @@ def test_only_the_operator_accepts_client_level_accounting():
     join("--policy own.toml --yes")
 
 
+@pytest.mark.slow
 def test_public_size_does_not_count_the_rows_that_the_invitation_selects():
     invite(*PRIVATE, "data.label_column=secret")
     for name, num_selected in (("east", 40), ("north", 251)):

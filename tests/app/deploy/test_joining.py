@@ -191,6 +191,7 @@ def test_site_with_other_settings_of_the_checkpoint_does_not_join(checkpoint, ca
         join()
 
 
+@pytest.mark.slow
 def test_fully_fine_tuned_student_needs_no_particular_weights(checkpoint, cache):
     follow(hub.download_advice(NAME), checkpoint)
     invite(student=TRANSFORMER)
@@ -202,6 +203,7 @@ def test_fully_fine_tuned_student_needs_no_particular_weights(checkpoint, cache)
     assert "checkpoints" not in json.loads(stored.to_bytes())  # Stored jobs keep their IDs.
 
 
+@pytest.mark.slow
 def test_topic_job_needs_its_encoder(checkpoint):
     topics = {"student": {"num_topics": 2}, "encoder": NAME}
     invite(topics=topics, labels=None, data=None, algorithm=None, clients={"count": 1})
@@ -267,6 +269,7 @@ def test_checkpoint_cannot_take_the_place_of_the_sites_own_model(checkpoint):
     join()
 
 
+@pytest.mark.slow
 def test_later_job_is_not_approved_until_its_checkpoint_loads(checkpoint, cache):
     invite()
     join()
@@ -285,6 +288,7 @@ def test_later_job_is_not_approved_until_its_checkpoint_loads(checkpoint, cache)
     assert "missing_checkpoint" not in codes(check_client(NORTH))
 
 
+@pytest.mark.slow
 def test_standing_policy_does_not_reveal_whether_the_site_has_a_checkpoint(checkpoint, cache):
     Path("own.toml").write_text("allow_without_dp = true\napproval.automatic = true")
     invite()

@@ -78,6 +78,7 @@ predict = model.predict_proba
 """
 
 
+@pytest.mark.slow
 def test_site_serves_a_model_that_its_own_module_loads(tmp_path: Path, monkeypatch) -> None:
     teacher = {"model": "callable", "function": "of.the.scenario:predict"}
     folder, file = tmp_path / "deployment", tmp_path / "pretrained.toml"
@@ -105,6 +106,7 @@ def test_site_serves_a_model_that_its_own_module_loads(tmp_path: Path, monkeypat
         monkeypatch.delitem(sys.modules, "site_teacher", raising=False)
 
 
+@pytest.mark.slow
 def test_deployed_client_files_match_simulation(deployment: Path, simulated: RunDirectory) -> None:
     for index, name in enumerate(CLIENTS):
         client = deployment / "clients" / name
@@ -121,6 +123,7 @@ def test_deployed_client_files_match_simulation(deployment: Path, simulated: Run
         assert config["deployed"] and not other["deployed"]
 
 
+@pytest.mark.slow
 def test_server_and_clients_share_public_sets_but_no_private_data(deployment: Path) -> None:
     run = server_run(deployment, submit(deployment))
     texts = {name: read_rows(run.public / f"{name}.jsonl")["text"] for name in ("transfer", "test")}
@@ -280,6 +283,7 @@ def test_default_policy_allows_only_required_requests(deployment: Path) -> None:
     assert set(steps) == {"train", "predict_transfer", "evaluate"}
 
 
+@pytest.mark.slow
 def test_new_budget_command_records_reason_in_ledger(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     approve(client)
@@ -301,6 +305,7 @@ def test_transfer_set_below_minimum_size_is_rejected(deployment: Path) -> None:
         approve(deployment / "clients/food", Job(**job.model_dump() | {"public": {0: public}}))
 
 
+@pytest.mark.slow
 def test_invalid_policy_aborts_client_preparation(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     (client / "policy.toml").write_text("unit = 'record'\nepsilon = 0\n")
@@ -309,6 +314,7 @@ def test_invalid_policy_aborts_client_preparation(deployment: Path) -> None:
     assert not seed_dir(client).exists()
 
 
+@pytest.mark.slow
 def test_client_policy_is_calibrated_and_cannot_be_relaxed_by_scenario(deployment: Path) -> None:
     client = deployment / "clients" / "food"
     policy = "epsilon = 3\ndelta = 1e-6\nmechanism = { name = 'pate', num_teachers = 2 }\n"

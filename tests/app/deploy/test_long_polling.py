@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import httpx
+import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -55,6 +56,7 @@ async def drain_event_loop() -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 def test_pull_blocks_until_a_message_is_pushed() -> None:
     async def exchange() -> None:
         queue = MessageQueue()
@@ -71,6 +73,7 @@ def test_pull_blocks_until_a_message_is_pushed() -> None:
     asyncio.run(exchange())
 
 
+@pytest.mark.slow
 def test_node_polling_an_empty_message_queue_does_not_block_another() -> None:
     async def exchange() -> None:
         queue = MessageQueue()

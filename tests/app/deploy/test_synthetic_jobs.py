@@ -88,6 +88,7 @@ def test_clients_whose_rounding_differs_agree_on_the_transfer_set(tmp_path, monk
     assert not [event for event in run.records("events") if event["event"] == "unusable reply"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("policy", "setting", "key"),
     [
@@ -102,6 +103,7 @@ def test_job_that_cannot_do_without_a_declined_statistic_is_refused(tmp_path, po
         JobPlan(root / "clients/a", submit(root, setting))
 
 
+@pytest.mark.slow
 def test_client_accepts_one_generator_for_the_approved_schema(tmp_path):
     root = deploy(tmp_path)
     client = root / "clients/a"
@@ -122,6 +124,7 @@ def test_client_accepts_one_generator_for_the_approved_schema(tmp_path):
     assert refusal(other.to_bytes()) == "second_generator"
 
 
+@pytest.mark.slow
 def test_no_seed_gets_exact_histograms_with_other_bins(tmp_path):
     root = deploy(tmp_path)
     client = root / "clients/a"
@@ -133,6 +136,7 @@ def test_no_seed_gets_exact_histograms_with_other_bins(tmp_path):
     assert_refused(reply, PolicyError, key="num_bins", code="unplanned_query")
 
 
+@pytest.mark.slow
 def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
     root = deploy(tmp_path)
     client = root / "clients/a"
@@ -142,6 +146,7 @@ def test_job_without_teachers_cannot_have_one_evaluated(tmp_path):
     assert not list(client.rglob("teacher.json"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_teachers", [False, True])
 def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_teachers):
     root = deploy(tmp_path)
@@ -153,6 +158,7 @@ def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_
     assert not review_codes(root / "clients/b", job) & kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("settings", "expected"), [([], 0), (["privacy.epsilon=1"], 4)])
 def test_check_counts_the_clients_that_withhold_test_metrics(tmp_path, settings, expected):
     file = deploy(tmp_path) / "server/scenario.toml"
@@ -175,6 +181,7 @@ def test_completed_dp_job_states_its_epsilon_and_claims_no_teachers(tmp_path):
     assert "teachers" not in report and "decline the rounds" in report
 
 
+@pytest.mark.slow
 def test_job_cannot_smuggle_rows_or_ask_for_too_many(tmp_path):
     root = deploy(tmp_path)
     job = submit(root)

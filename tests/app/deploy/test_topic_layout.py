@@ -129,6 +129,7 @@ def test_server_needs_no_documents_and_clients_refuse_a_crafted_student(tmp_path
             check_student(tmp_path / key, terms)
 
 
+@pytest.mark.slow
 def test_server_and_clients_share_public_but_no_private_documents(
     topic_deployment: Path, simulated_topics: RunDirectory
 ) -> None:
@@ -229,6 +230,7 @@ def test_new_budget_recognizes_the_documents_of_version_0_6(topic_deployment: Pa
     assert start_new_budget(client, "other documents", print).code == "budget_started"
 
 
+@pytest.mark.slow
 def test_job_only_reads_a_column_that_the_client_offers(tmp_path: Path) -> None:
     scenario = of_sites(tmp_path, {"topics.words_column": "lemmas"})
     root = make_topic_deployment(tmp_path, scenario, None)
@@ -246,6 +248,7 @@ def test_job_only_reads_a_column_that_the_client_offers(tmp_path: Path) -> None:
     assert start_new_budget(client, "the same documents", print).code == "budget_carried_over"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words_column", [None, "lemmas"])
 def test_demo_client_has_the_simulated_documents(tmp_path: Path, words_column) -> None:
     scenario = of_sites(tmp_path, {"topics.words_column": words_column})
@@ -259,6 +262,7 @@ def test_demo_client_has_the_simulated_documents(tmp_path: Path, words_column) -
     assert deployed == expected
 
 
+@pytest.mark.slow
 def test_teachers_seed_is_secret_and_survives_an_interruption(topic_deployment) -> None:
     folder = topic_deployment / "clients" / NAMES[0]
     approve(folder)

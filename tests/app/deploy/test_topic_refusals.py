@@ -77,6 +77,7 @@ def test_topic_client_rejects_privacy_mechanism_and_teacher_table(
         approve(client)
 
 
+@pytest.mark.slow
 def test_deployed_client_rejects_unapproved_requests_and_pins_one_vocabulary(
     topic_deployment: Path,
 ) -> None:
@@ -121,6 +122,7 @@ def test_approval_counts_the_queries_of_the_accepted_steps(topic_deployment: Pat
     assert state["cluster_counts"] == "step_declined"
 
 
+@pytest.mark.slow
 def test_no_other_entry_allows_sums_per_cluster(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
     job = submit(topic_deployment, *CLUSTERS, "privacy.allow=['defaults', 'cluster_sums']")
@@ -170,6 +172,7 @@ def test_student_with_more_topics_than_public_documents_is_rejected(tmp_path: Pa
         submit(folder)
 
 
+@pytest.mark.slow
 def test_consent_to_predictions_does_not_release_private_words(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
     set_policy(client, "allow = ['predictions', 'word_counts']")

@@ -32,6 +32,7 @@ def test_teacher_that_trains_for_five_times_the_timeout_finishes(tmp_path, monke
     assert len(calls) >= 4
 
 
+@pytest.mark.slow
 def test_heartbeat_of_a_busy_task_has_its_progress():
     beats = SimpleQueue()
     with heartbeats(lambda progress, idle: beats.put(progress)), ACTIVITY.busy():

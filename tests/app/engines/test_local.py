@@ -43,6 +43,7 @@ def in_worker(function, *arguments):
     return result
 
 
+@pytest.mark.slow
 def test_clients_keep_their_workers_and_a_lone_task_stays_in_the_driver(engine):
     first, second = (
         list(run_tasks(Task(os.getpid, (), affinity=client) for client in "abcd")) for _ in "12"
@@ -94,6 +95,7 @@ def test_error_keeps_its_fields(engine):
         in_worker(fail)
 
 
+@pytest.mark.slow
 def test_task_is_repeated_once_if_its_worker_dies(engine, tmp_path):
     def die_unless(file):
         if not file.exists():
@@ -171,6 +173,7 @@ def sites():
 BRIEF = {"data.transfer.max_samples": 200, "student.max_steps": 20, "teacher.max_steps": 10}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [

@@ -148,6 +148,7 @@ def test_resources_are_those_of_the_teacher_that_the_plan_chooses(tmp_path):
     assert (task["role"], task["model"]["model"]) == ("teacher", "encoder")
 
 
+@pytest.mark.slow
 def test_request_that_runs_no_network_reserves_no_gpu(tmp_path):
     deep = small(tmp_path, public=True, teacher=TRANSFORMER, student=TRANSFORMER)
     classifier = deep, prepare_run(small(tmp_path), 0)

@@ -56,6 +56,7 @@ def is_loopback(host: str) -> bool:
     return ip_address(host.removeprefix("::ffff:")).is_loopback
 
 
+@pytest.mark.slow
 def test_local_ray_has_only_loopback_sockets_and_refuses_clients_without_its_token():
     driver = psutil.Process()
     earlier = inet_sockets([driver, *driver.children(recursive=True)])

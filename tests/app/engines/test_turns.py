@@ -62,6 +62,7 @@ def overlap(function):
     return results
 
 
+@pytest.mark.slow
 def test_threads_can_hold_any_lock_while_they_wait_for_workers(tmp_path):
     def with_file_lock(value):
         with file_lock(tmp_path / "lock"):
@@ -99,6 +100,7 @@ def test_each_thread_keeps_its_thread_limits():
     assert overlap(limits) == [True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
 def test_each_thread_keeps_its_random_state(device):
     def draw(seed):

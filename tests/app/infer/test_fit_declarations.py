@@ -109,6 +109,7 @@ def test_repeated_index_is_the_group_and_never_an_input(levels, group):
     assert (data.group_column, DataSchema.read(data.schema_).names) == (group, ("a", "b"))
 
 
+@pytest.mark.slow
 def test_index_can_be_named_like_a_column():
     frames = [frame.set_index("who") for frame in sites(who=ROWS // 4)]
     assert fedkd.fit(frames, group="who").plan.scenario.data.group_column == "who"
@@ -145,6 +146,7 @@ def test_guess_about_a_column_only_warns(columns, label, code):
     assert fedkd.fit(sites(**columns), label).details(code)
 
 
+@pytest.mark.slow
 def test_header_may_recur_as_a_category():
     for name, frame in zip("ns", sites(smoker=["smoker", "never"] * 100), strict=True):
         frame.rename(columns={"label": "ill"}).to_csv(f"{name}.csv", index=False)
@@ -152,6 +154,7 @@ def test_header_may_recur_as_a_category():
     assert "smoker" in DataSchema.read(data.schema_).names
 
 
+@pytest.mark.slow
 def test_sample_weights_are_not_an_input():
     result = fedkd.fit(sites(sample_weight=CODES / 7, weight=ROWS / 3))
     assert result.plan.scenario.data.input_columns == ("a", "b", "weight")
@@ -172,6 +175,7 @@ def test_offered_field_is_accepted_as_a_schema(cells):
     assert not result.details("ambiguous_reading") + result.details("schema_invalid")
 
 
+@pytest.mark.slow
 def test_texts_may_be_categorical_and_have_an_index():
     frames = sites(text=pd.Categorical([f"note on day {n}" for n in ROWS]), user_id=CODES)
     result = fedkd.fit([frame.set_index("user_id")[["text", "label"]] for frame in frames])

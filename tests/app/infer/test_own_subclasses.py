@@ -69,6 +69,7 @@ def _in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.slow
 def test_subclass_of_any_table_model_mechanism_or_statistic_is_refused():
     named = {"student": MODELS, "privacy.mechanism": MECHANISMS, "privacy.statistics": STATISTICS}
     places = [(key, kind) for key, kinds in named.items() for kind in kinds.built_in().values()]

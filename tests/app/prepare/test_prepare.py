@@ -46,6 +46,7 @@ def test_failed_model_smoke_test_reports_model_and_cause(monkeypatch: pytest.Mon
         plan(student={"epochs": 77})
 
 
+@pytest.mark.slow
 def test_uniform_ground_cost_note_applies_only_to_optimal_transport_methods() -> None:
     assert "uniform_ground_cost" in codes(plan().notes)
     default = {"name": "a", "data": make_scenario().data, "clients": {"count": 2}}

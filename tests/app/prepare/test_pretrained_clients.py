@@ -52,6 +52,7 @@ def test_plan_refuses_other_statistics_if_no_client_reports_a_size(scenario):
         fedkd.plan(scenario, LABEL_COUNTS)
 
 
+@pytest.mark.slow
 def test_server_refuses_statistics_if_no_client_reports_a_size(scenario, monkeypatch, tmp_path):
     monkeypatch.setattr(
         classifier_data, "check_pretrained_clients", lambda *_: []
@@ -67,6 +68,7 @@ def test_plan_warns_about_sizes_far_from_the_data(scenario, size, num_warnings):
     assert codes(plan.warnings).count("wrong_reported_size") == num_warnings
 
 
+@pytest.mark.slow
 def test_plan_warns_if_the_test_set_may_be_the_teachers_training_data(scenario):
     def warns(overrides):
         plan = fedkd.plan(scenario, {"data.transfer.from": "train", **overrides})

@@ -108,6 +108,7 @@ class Coordinator:
         return sum(bool(e["event"]) for e in read_ledger(self.client / "state/ledger.jsonl"))
 
 
+@pytest.mark.slow
 def test_sent_integers_of_neighbors_differ_by_at_most_the_sensitivity(tmp_path, monkeypatch):
     monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda _, shape, stddev: int(stddev))
     first, second = (
@@ -119,6 +120,7 @@ def test_sent_integers_of_neighbors_differ_by_at_most_the_sensitivity(tmp_path, 
     assert (noise > 1.38).all()  # the analytic Gaussian mechanism at epsilon 3
 
 
+@pytest.mark.slow
 def test_hostile_requests_are_refused_or_replayed(tmp_path):
     server = Coordinator(tmp_path / "d")
     for hostile in ({"scale": np.nan}, {"scale": np.inf}, {"dim": 0}, {"dim": 999}):
@@ -155,6 +157,7 @@ def test_second_student_spends_no_budget(tmp_path):
     assert server.num_charges == 1
 
 
+@pytest.mark.slow
 def test_job_may_leave_the_budget_to_the_clients(tmp_path):
     configure(deploy_reviews(root := tmp_path / "d", "epsilon = 2"), teacher={"num_features": 64})
     run = run_job(root, submit(root, JOB[0], "privacy.mechanism.name='gaussian'"))

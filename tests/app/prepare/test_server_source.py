@@ -108,6 +108,7 @@ def test_drafted_schema_covers_the_server(tmp_path, load, form):
     assert schema["age"].constraints.maximum > 90
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["texts", "array"])
 def test_server_takes_the_unnamed_pairs_that_sites_do(kind):
     def pair(seed):

@@ -77,6 +77,7 @@ def test_subsampled_rounds_are_refused():
         get_task(config).check(config)
 
 
+@pytest.mark.slow
 def test_deployment_and_plan_match_the_simulation():
     data, public = build_federation(scenario(), 0), server_setup(scenario(), 0).public
     assert public.transfer.text == data.transfer.text
@@ -106,6 +107,7 @@ def test_student_trains_on_the_chosen_samples(tmp_path, monkeypatch, test_size, 
     assert losses[:8].mean() < np.log(7) - 0.02  # beats a uniform guess on the validation samples
 
 
+@pytest.mark.slow
 def test_only_an_unrelated_transfer_set_is_off_domain(tmp_path):
     related, other = write_server_csv(tmp_path / "a.csv"), tmp_path / "b.csv"
     related.write_text(related.read_text().replace(" indeed", " !"))

@@ -116,10 +116,12 @@ def test_relative_links_are_rewritten_in_parent_copy_of_report(tmp_path: Path) -
     assert parent_copy == links.replace("run/", "config/run/")
 
 
+@pytest.mark.slow
 def test_report_is_deterministic(five_seeds: Path, html: str) -> None:
     assert write_report(five_seeds).read_text(encoding="utf-8") == html
 
 
+@pytest.mark.slow
 def test_report_escapes_untrusted_names(tmp_path: Path) -> None:
     folder = write_fake_run(
         tmp_path / "config",
@@ -168,6 +170,7 @@ def test_everything_below_the_first_table_is_folded(html: str) -> None:
     assert outliers in shown
 
 
+@pytest.mark.slow
 def test_privacy_violation_is_never_folded(tmp_path: Path) -> None:
     folder = write_fake_run(tmp_path / "config", seeds=(0,), rows=60)
     write_fake_audit(folder / "0", CLIENTS, 0.78)
@@ -211,6 +214,7 @@ def test_axis_has_a_few_distinct_ticks_where_their_values_are(values, max_ticks)
         assert float(position[:-1]) == pytest.approx(100 * fraction, abs=0.02)
 
 
+@pytest.mark.slow
 def test_report_skips_corrupt_predictions(tmp_path: Path) -> None:
     folder = write_fake_run(tmp_path / "config", seeds=(0, 1), rows=50)
     (folder / "0" / "predictions.npz").write_bytes(b"PK not a zip")

@@ -105,6 +105,7 @@ def test_steps_are_the_same_after_an_interruption(algorithm, share, tmp_path, mo
     assert steps_of(fedkd.run(scenario(tmp_path, algorithm))) == expected
 
 
+@pytest.mark.slow
 def test_stored_work_of_a_server_function_is_counted_once(tmp_path, monkeypatch):
     settings = scenario(tmp_path, {"name": "own-loop"}) | {"run.code_version": "1"}
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):

@@ -71,6 +71,7 @@ def assert_check_agrees(values: dict, result: fedkd.RunResults) -> None:
         assert applied <= expected and expected - applied <= {"prior correction"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, MASKED], ids=["plain", "masked"])
 def test_one_round_gives_each_methods_targets(tmp_path, targets, changes):
     methods = [{"name": "cross-entropy", "weights": "uniform"}]
@@ -98,6 +99,7 @@ BOUNDED |= {"data.transfer": {"max_samples": 80}}
 DECLINES = {"privacy.override": [{"clients": [0], "allow": ["defaults", "-anchored_rounds"]}]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [LIMITS, MASKED, BOUNDED | DECLINES, DECLINES],
@@ -140,6 +142,7 @@ def test_anchored_rounds_give_their_targets(tmp_path, monkeypatch, targets, chan
     assert_check_agrees(values, result)
 
 
+@pytest.mark.slow
 def test_recipes_equal_numpy_on_the_replies(tmp_path, targets):
     guide = (DOCS / "comparing.md").read_text("utf-8")
     values = tomllib.loads(re.search(r'title="plain.toml"\n(.*?)```', guide, re.S)[1])
@@ -166,6 +169,7 @@ def test_recipes_equal_numpy_on_the_replies(tmp_path, targets):
     assert_check_agrees(values, result)
 
 
+@pytest.mark.slow
 def test_missing_rounds_name_those_that_exist(tmp_path):
     rounds = {"algorithm": {"name": "consensus", "rounds": 2, "samples_per_round": 40}}
     result = fedkd.run(configure(tmp_path, rounds), progress=False)
@@ -181,6 +185,7 @@ def test_missing_rounds_name_those_that_exist(tmp_path):
     assert error.value.code == "missing_round"
 
 
+@pytest.mark.slow
 def test_weights_that_an_algorithm_ignores_are_not_shown(tmp_path):
     edit = ("students.distill(teachers)", 'students.distill(probabilities["client-0"]["probs"])')
     copy = write_copy(tmp_path / "plugin", "one-shot", edit)

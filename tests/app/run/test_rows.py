@@ -207,6 +207,7 @@ def test_setting_that_no_row_reads_is_refused(tmp_path, changes, key):
             command(tiny(tmp_path, [KNOT], **changes))
 
 
+@pytest.mark.slow
 def test_barycenter_accepts_its_defaults_and_its_regularization(tmp_path):
     method = BARYCENTER | {"ce_weight": 0, "max_iter": 200, "relative_reg": 0.2}
     assert make_plan(tiny(tmp_path, [method])).clients

@@ -70,6 +70,7 @@ def interrupted(module=runner, name="_simulate"):
         yield caught
 
 
+@pytest.mark.slow
 def test_name_is_the_last_requested_run_and_never_another_one():
     plain = run()
     with raises(FedkdError):

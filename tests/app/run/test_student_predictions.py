@@ -49,6 +49,7 @@ def test_blank_texts_keep_their_rows(content, read, output):
     assert list(student.predict(frame)[::2]) == ["yes", "no"]
 
 
+@pytest.mark.slow
 def test_printed_rows_of_a_table_keep_their_numbers():
     save_student(pd.DataFrame({"a": np.arange(20.0), "b": [0.0, 9.0] * 10}))
     Path("new.csv").write_text("a,b\n1,9\n,\n2,0\n")
@@ -117,6 +118,7 @@ def test_csv_output_guards_formulas_but_not_numbers_or_phone_numbers():
     assert list(pd.read_parquet("out.parquet")["=note"]) == formulas + values
 
 
+@pytest.mark.slow
 def test_file_of_an_unknown_format_is_named_instead_of_being_read_as_a_value():
     save_student(pd.DataFrame({"a": np.arange(20.0), "b": [0.0, 9.0] * 10}))
     Path("new.sav").touch()
@@ -138,6 +140,7 @@ def test_onnx_export_replaces_only_an_earlier_export():
             export_onnx(STUDENT, Path(name))
 
 
+@pytest.mark.slow
 def test_headings_below_a_title_match_in_any_case_and_a_similar_one_is_suggested():
     student = save_student(pd.DataFrame({"age": np.arange(20.0), "heart_rate": [0.0, 9.0] * 10}))
     Path("new.csv").write_text("Report\nID,AGE,Heart_Rate\np1,1,9\n")

@@ -48,6 +48,7 @@ def rows_of(run):
     return [load_dataset(file)["inputs"].content_keys() for file in files]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "has_student", "model_dir"),
     [

@@ -428,6 +428,7 @@ def test_all_other_pairs_of_main_features_and_methods_are_accepted():
     assert {case: keys for case in cases if (keys := blamed(case))} == {}
 
 
+@pytest.mark.slow
 def test_removing_any_rule_breaks_an_expectation():
     cases = {}
     for case in EXPECTED:

@@ -97,6 +97,7 @@ def test_path_overrides_are_relative_to_the_working_directory():
                 assert scenario == expected
 
 
+@pytest.mark.slow
 def test_sweep_paths_are_relative_to_scenario_file_or_to_cwd_on_command_line():
     shutil.copy("project/data.csv", "data.csv")
     plan = plan_sweep(write({"sweep.grid": {"data.source": ["data.csv"]}}))

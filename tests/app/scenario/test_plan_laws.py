@@ -185,6 +185,7 @@ def restatements(name):
     return {key: value for key, value in UNSET_MEANS.items() if key in unset}
 
 
+@pytest.mark.slow
 def test_writing_all_defaults_and_meanings_of_unset_keys_gives_the_same_plan():
     for name in runnable():
         written = defaults(name)
@@ -199,6 +200,7 @@ def test_writing_any_one_default_gives_the_same_plan():
             assert_same_plan(name, {key: value})
 
 
+@pytest.mark.slow
 def test_writing_a_printed_choice_gives_the_same_plan():
     for name, scenario in runnable().items():
         choices = printed_choices(scenario)
@@ -215,6 +217,7 @@ def _route(scenario):
     return plan.algorithm.name, get_mechanism(plan.privacy), plan.privacy.statistics
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", [11, pytest.param(1, marks=pytest.mark.soak)])
 def test_setting_configures_the_default_algorithm_or_is_refused(stride):
     """With a stride, each scenario tries another part of the settings."""
@@ -260,6 +263,7 @@ def _values(annotation):
             yield from _values(argument)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", [53, pytest.param(1, marks=pytest.mark.soak)])
 def test_equal_hashes_mean_equal_plans(stride):
     """With a stride, each scenario tries another part of the settings."""
@@ -290,6 +294,7 @@ def _outcome(name, changes):
     return {key: [plan[key] for plan in plans] for key in plans[0].keys() - ROW_NAMES}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("original", ALGORITHMS.builtin_paths)
 @pytest.mark.parametrize("stride", [9, pytest.param(1, marks=pytest.mark.soak)])
 def test_renamed_copy_gets_the_plan_of_the_built_in_algorithm(original, stride, tmp_path):

@@ -309,12 +309,14 @@ def test_misplaced_top_level_key_suggests_its_table(tmp_path, line, suggestion):
         load_scenario(write(tmp_path, line + MINIMAL))
 
 
+@pytest.mark.slow
 def test_empty_baseline_list_needs_a_choice_about_the_default_baselines():
     with raises(ScenarioError, key="baseline", code="unused_key", mentions="run.baselines"):
         make_plan(load_scenario("no-public-data", ["baseline=[]"]))
     make_plan(load_scenario("no-public-data", ["baseline=[]", "run.baselines=true"]))
 
 
+@pytest.mark.slow
 def test_named_baseline_cannot_be_turned_off_silently():
     with raises(ScenarioError, key="run.baselines", code="conflict", mentions="local-only"):
         make_plan(load_scenario("no-public-data", ["run.baselines=false"]))

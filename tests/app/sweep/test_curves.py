@@ -100,6 +100,7 @@ def test_votes_are_one_curve_and_methods_are_compared_on_dp_teachers(scenario):
     )
 
 
+@pytest.mark.slow
 def test_statistics_alone_get_the_whole_budget_and_the_same_trust():
     changes = ["privacy.mechanism.name=dp-sgd", "privacy.delta=1e-6", "privacy.epsilon=1"]
     changes += ["data.transfer={from='train', max_samples=1000}"]
@@ -157,6 +158,7 @@ def test_python_sweep_warns_of_a_failed_trial_and_prints_the_others(tmp_path, mo
     assert "0.875" in repr(results) and len(repr(results)) < 1000
 
 
+@pytest.mark.slow
 def test_figure_marks_every_score_once_in_one_panel_per_setting():
     curves = fake_curves(("a", "b", "c"))
     figure = make_figure(curves)

@@ -79,6 +79,7 @@ def test_each_trial_trains_its_own_module_even_if_the_grid_changes_within_a_vers
     assert len(list(Path("runs").glob("*/*/0/DONE"))) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "values", "labels"),
     [
@@ -94,6 +95,7 @@ def test_objects_in_a_grid_give_labeled_trials_with_their_own_directories(key, v
     assert len({trial.scenario.config_hash for trial in trials}) == 2
 
 
+@pytest.mark.slow
 def test_label_hides_a_path_and_swept_students_share_their_teacher():
     students = [partial(lambda file: net(2), f"/secret/{name}") for name in "ab"]
     first, second = plan({"student": students}, BASE | {"teacher": net})
@@ -106,6 +108,7 @@ def test_grid_refuses_partitioners():
         plan({"clients.partition": [IidPartitioner(2)]})
 
 
+@pytest.mark.slow
 def test_python_and_the_command_line_resolve_the_names_of_a_plugin_alike():
     Path("plugin.py").write_text(PLUGIN)
     Path("s.toml").write_text(FILE)

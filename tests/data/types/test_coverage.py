@@ -238,6 +238,7 @@ def warned(function, *arguments, **options):
     return result, [w.message.args[0] for w in caught if w.category is FedkdWarning]
 
 
+@pytest.mark.slow
 def test_distill_and_its_saved_student_warn(tmp_path):
     public = patients().drop(columns="label").assign(smoker=0)
     public.loc[100:, "age"] = np.nan
@@ -293,6 +294,7 @@ def test_teacher_gets_the_columns_that_it_renamed():
         fedkd.distill(RenamingTeacher(), frame[columns], **options)
 
 
+@pytest.mark.slow
 def test_review_tells_only_the_operator_and_never_blocks_approval(tmp_path, monkeypatch):
     patients(100).drop(columns="label").to_csv(tmp_path / "public.csv", index=False)
     data = {"source": str(tmp_path / "public.csv"), "labeled": False, "input_type": "table"}

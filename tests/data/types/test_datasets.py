@@ -218,6 +218,7 @@ def test_subsets_of_two_classes_make_a_binary_task():
     assert scenario.labels.original == {"dog": 1, "fox": 2}
 
 
+@pytest.mark.slow
 def test_site_without_names_takes_those_that_the_others_agree_on():
     assert_labels(scenario_of([nameless(), Folder()]))
     assert_labels(scenario_of([hub().cast_column("label", datasets.Value("int64")), hub()]))
@@ -375,6 +376,7 @@ def test_items_with_several_inputs_are_refused(make_item):
         scenario_of([Folder(), Mapped(Folder(), make_item)])
 
 
+@pytest.mark.slow
 def test_token_ids_in_numpy_are_refused_with_a_remedy():
     ids = np.random.default_rng(0).integers(6, size=(200, 8))
 

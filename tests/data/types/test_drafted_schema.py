@@ -118,6 +118,7 @@ def test_simulation_drafts_the_range_of_a_declared_difference():
     assert (relative.minimum, relative.maximum) == (0, 20)
 
 
+@pytest.mark.slow
 def test_run_with_public_rows_names_the_columns_that_need_a_schema():
     stays(100, seed=1).to_csv("public.csv", index=False)
     data = federation(stays(200), transfer={"source": "public.csv"})

@@ -38,6 +38,7 @@ def distill(transfer=ROWS, **options):
     return fedkd.distill([PROBS], transfer, input_column=list(ROWS), epochs=3, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [" ward", "ward", "ward "])
 @pytest.mark.filterwarnings(
     "ignore:Models read .* only as earlier",

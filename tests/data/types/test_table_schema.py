@@ -194,6 +194,7 @@ def test_column_that_one_site_lacks_or_adds_is_reported(tmp_path, declared):
     np.testing.assert_array_equal(ages, [np.nan] * 30 + sites["b"].age.tolist())
 
 
+@pytest.mark.slow
 def test_violations_are_refused_unless_they_are_repaired(tmp_path):
     private, public = patients(100, 0), patients(40, 1).drop(columns="label")
     age = {"name": "age", "type": "integer", "constraints": {"minimum": 0, "maximum": 120}}

@@ -108,6 +108,7 @@ def test_out_of_memory_names_the_setting(tiny_bert, tmp_path, monkeypatch):
         run(small(tmp_path, public=True))
 
 
+@pytest.mark.slow
 def test_out_of_memory_recommends_no_setting_that_is_in_use(tiny_bert, monkeypatch):
     monkeypatch.setattr(minibatches, "training_step", lambda *_, **__: torch.empty(2**60))
     frugal = {"lora_rank": 2, "dtype": "bfloat16", "gradient_checkpointing": True}

@@ -53,6 +53,7 @@ def store_as_0_12(client):
         file.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_positions", [False, True])
 def test_one_review_accepts_a_class_under_the_same_data_version_and_budget(tmp_path, has_positions):
     client, _ = veteran(tmp_path, DP_SGD, has_positions=has_positions)
@@ -68,6 +69,7 @@ def test_one_review_accepts_a_class_under_the_same_data_version_and_budget(tmp_p
     assert open_budget(client / "state", "").ledger.events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stored_by_0_12", [False, True])
 @pytest.mark.parametrize(("names", "has_positions"), [([*OLD, "fair"], True), (NEW, False)])
 def test_declaring_the_class_is_no_change_of_data(
@@ -89,6 +91,7 @@ def test_declaring_the_class_is_no_change_of_data(
         plan(client, INSERTED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stored_by_0_12", [False, True])
 @pytest.mark.parametrize("declared", [OLD, None])
 def test_labels_that_are_positions_never_move_to_another_class(
@@ -104,6 +107,7 @@ def test_labels_that_are_positions_never_move_to_another_class(
     assert classes_of_rows(plan(client, INSERTED)) == OLD * 20
 
 
+@pytest.mark.slow
 def test_refresh_moves_rows_to_another_class_only_if_confirmed(tmp_path):
     client, _ = veteran(tmp_path, has_positions=True)
     declare(client, NEW)
@@ -113,6 +117,7 @@ def test_refresh_moves_rows_to_another_class_only_if_confirmed(tmp_path):
     assert classes_of_rows(plan(client, INSERTED)) == ["bad", "fair"] * 20
 
 
+@pytest.mark.slow
 def test_rows_of_an_accepted_class_need_its_declaration_and_another_teacher(tmp_path):
     client, _ = veteran(tmp_path, DP_SGD, rows=[("so so", "fair")])
     approve(client, submit(client.parents[1], INSERTED))
@@ -123,6 +128,7 @@ def test_rows_of_an_accepted_class_need_its_declaration_and_another_teacher(tmp_
     assert before.seeds[0].teacher_dir != after.seeds[0].teacher_dir
 
 
+@pytest.mark.slow
 def test_class_that_was_accepted_before_the_client_declared_its_own_is_new_again(tmp_path):
     client, _ = veteran(tmp_path, declared=None)
     approve(client, submit(client.parents[1], INSERTED))

@@ -19,6 +19,7 @@ from tests.federation.step_requests import SEND, STEP, StepRequest
 CONSENT = allow("exact_statistics", "student_evaluation", "anchored_rounds", "validation")
 
 
+@pytest.mark.slow
 def test_client_without_consent_approves_the_job_but_refuses_its_rounds(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     job = submit(client.parents[1])
@@ -63,6 +64,7 @@ def test_tiny_sites_take_no_rounds_without_consent(tmp_path):
     assert not {VALIDATION, TEACHING} & {entry["kind"] for entry in run.records("ledger")}
 
 
+@pytest.mark.slow
 def test_deployment_that_forbids_both_teachers_and_validation_gives_no_student(tmp_path):
     policy = allow("exact_statistics", "anchored_rounds", "-predictions")
     root = hospitals.deploy(tmp_path, policy, size=40)
@@ -70,6 +72,7 @@ def test_deployment_that_forbids_both_teachers_and_validation_gives_no_student(t
         run_job(root, submit(root))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "consent",
     [CONSENT, allow("exact_statistics", "student_evaluation", "validation")],
@@ -81,6 +84,7 @@ def test_more_rounds_than_the_default_are_never_approved_automatically(tmp_path,
         assert receive_job(root / "clients/a", job.to_bytes()) == is_approved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consent", [(), ("validation",)])
 def test_review_warns_of_crafted_students_if_the_client_would_validate(tmp_path, consent):
     root = hospitals.deploy(tmp_path, allow("exact_statistics", *consent))

@@ -53,6 +53,7 @@ def releases(run) -> dict[str, str]:
     return {e["client"]: e["sha256"] for e in entries if e["kind"] == "probabilities"}
 
 
+@pytest.mark.slow
 def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root, capsys):
     client = deploy_reviews(root)
     assert "bias" not in details(approve(client), "release", "kind")
@@ -81,6 +82,7 @@ def test_review_lists_releases_and_changes_and_only_approval_enables_a_job(root,
         run_cli("deploy", "approve", client, "../..")
 
 
+@pytest.mark.slow
 def test_standing_policy_approves_only_routine_jobs_and_respects_rejections(root):
     client = deploy_reviews(root, "approval.automatic = true\nmin_clients = 3", list("abc"))
     plain = submit(root)
@@ -124,6 +126,7 @@ def test_second_student_is_free_and_refresh_redoes_only_that_client(root, policy
     assert len(list(client.glob("state/data/*.jsonl"))) == 2, "one training set and one test set"
 
 
+@pytest.mark.slow
 def test_seeds_share_the_privacy_budget_as_forecast(root):
     client, job = deploy_reviews(root, DP_SGD), submit(root, "seeds=[0, 1]")
     (forecast,) = details(approve(client, job), "forecast", "epsilon")
@@ -165,6 +168,7 @@ def test_unlabeled_job_with_a_model_only_client_reports_federated_accuracy(root)
     assert releases(run_job(root, submit(root))) == releases(run), "including instance weights"
 
 
+@pytest.mark.slow
 def test_job_delivers_pretraining_data_that_only_consenting_clients_use(root):
     client = deploy_reviews(root, "allow = ['defaults', 'codistillation']", ["a", "b"])
     set_policy(client, "allow = ['defaults', 'pretraining']")
@@ -202,6 +206,7 @@ def test_client_under_dp_is_told_of_its_footer_and_keeps_it(root):
     assert list(stored) == list(rows["text"])
 
 
+@pytest.mark.slow
 def test_no_epsilon_is_forecast_after_a_release_without_dp(root):
     client = deploy_reviews(root)
     approve(client, early := submit(root, "privacy={epsilon=3, mechanism.name='dp-sgd'}"))

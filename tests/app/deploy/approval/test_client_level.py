@@ -56,6 +56,7 @@ def read(folder: Path, text: str) -> PrivacyPolicy:
     return read_policy(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", ["record", "client"])
 def test_ledger_names_the_unit_that_the_sums_were_scaled_to(tmp_path, monkeypatch, unit):
     monkeypatch.setattr(NoiseStream, "discrete_gaussian", lambda *_, **__: 0)
@@ -67,6 +68,7 @@ def test_ledger_names_the_unit_that_the_sums_were_scaled_to(tmp_path, monkeypatc
     assert [entry["unit"] for entry in charges(client)] == [unit]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("record", "client"), ("client", "record")])
 def test_stored_replies_are_not_replayed_under_another_unit(tmp_path, first, second):
     client = deploy(root := tmp_path / "d")
@@ -107,6 +109,7 @@ def test_unknown_mechanism_gets_the_valid_names_and_no_guess(tmp_path, text):
     assert all(word in caught.value.hint for word in (*MECHANISMS.builtin_paths, "`unit`"))
 
 
+@pytest.mark.slow
 def test_client_with_an_old_job_keeps_its_unit_and_spent_budget(tmp_path, monkeypatch):
     policy = f"{OLD_MECHANISM}approval.max_job_epsilon = 4\n"
     with monkeypatch.context() as patch:

@@ -70,6 +70,7 @@ def test_operator_hears_of_people_in_both_files(tmp_path):
     assert [n.details["count"] for n in notes if n.code == "groups_in_both_splits"] == [5]
 
 
+@pytest.mark.slow
 def test_job_changes_a_column_type_only_if_the_operator_pins_it(tmp_path):
     client = deploy(tmp_path / "d", "")
     approve(client, first := offer(client))
@@ -84,6 +85,7 @@ def test_job_changes_a_column_type_only_if_the_operator_pins_it(tmp_path):
         JobPlan(client, first)
 
 
+@pytest.mark.slow
 def test_coordinator_cannot_search_for_the_maximum_with_automatic_approval(tmp_path):
     client = deploy(tmp_path / "d", AUTOMATIC)
     jobs = [offer(client, AGE | {"constraints": {"maximum": m}}, WARD) for m in (60, 70)]

@@ -55,6 +55,7 @@ def test_review_shows_the_epsilon_under_collusion(one_of_ten, max_dropout, num_h
     assert [*details(lines, "unmasked_epsilon", "epsilon")] == [worst_case(3, num_honest)]
 
 
+@pytest.mark.slow
 def test_refusal_names_the_largest_epsilon_that_fits(one_of_ten):
     with raises(BudgetError, key="max_unmasked_epsilon") as caught:
         review(one_of_ten, "epsilon = 3")
@@ -81,6 +82,7 @@ def test_own_min_clients_must_bind_the_peers_too(one_of_ten):
     assert not details(lines, "exposed_totals", "min_clients")
 
 
+@pytest.mark.slow
 def test_default_limit_accepts_jobs_whose_worst_case_fits_the_budget(one_of_ten):
     shared = review(one_of_ten, "epsilon = 3", "privacy.epsilon=1")
     assert [*details(shared, "unmasked_epsilon", "epsilon")] == [worst_case(1, 4)]

@@ -75,6 +75,7 @@ def named(client, job, code):
     return "".join(name for names in found for name in names)
 
 
+@pytest.mark.slow
 def test_peers_that_released_in_plain_protect_a_client_that_requires_masks(root, client):
     set_policy(strict := root / "clients/d", STRICT)
     plain = release(root, names="abc")
@@ -140,6 +141,7 @@ def keep_only_the_ledger(client):
             path.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [add_patient, rename_file, delete_hashes, damage_ledger, lose_ledger, keep_only_the_ledger],
@@ -154,6 +156,7 @@ def test_release_is_not_forgotten(root, client, change):
             approve_job(client, first.id)
 
 
+@pytest.mark.slow
 def test_review_warns_that_a_refresh_exposes_the_changed_records(root, client):
     first = release(root)
     for is_same in (True, False):
@@ -164,6 +167,7 @@ def test_review_warns_that_a_refresh_exposes_the_changed_records(root, client):
         add_patient(client)
 
 
+@pytest.mark.slow
 def test_only_data_that_is_all_new_gets_another_automatic_job(root, client):
     release(root)
     old = (client / "train.csv").read_text()
@@ -181,6 +185,7 @@ def test_only_data_that_is_all_new_gets_another_automatic_job(root, client):
     assert_needs_operator(root)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("message_type", ["query.describe", "train"])
 def test_exact_size_or_metric_is_a_release(tmp_path, message_type):
     client = deploy_reviews(root := tmp_path / "reviews", AUTOMATIC)
@@ -190,6 +195,7 @@ def test_exact_size_or_metric_is_a_release(tmp_path, message_type):
     assert_needs_operator(root, submit(root))
 
 
+@pytest.mark.slow
 def test_first_of_two_approved_jobs_to_be_answered_sends_the_other_to_the_operator(root, client):
     first, second = (statistics_job(root) for _ in range(2))
     assert deliver(root, first, "a") and deliver(root, second, "a")
@@ -204,6 +210,7 @@ def test_first_of_two_approved_jobs_to_be_answered_sends_the_other_to_the_operat
     assert all(ARRAYS in ask_statistic(root, job, "a") for job in (first, second))
 
 
+@pytest.mark.slow
 def test_operators_approval_does_not_cover_a_job_that_slips_in_later(root, client):
     reviewed, later = (statistics_job(root) for _ in range(2))
     deliver(root, reviewed, "a")
@@ -222,6 +229,7 @@ def test_noisy_sums_may_differ_in_their_clients_but_no_exact_job_may_follow(root
     assert_needs_operator(root)
 
 
+@pytest.mark.slow
 def test_own_dp_does_not_count_in_a_sum_with_exact_peers(root, client):
     set_policy(client, f"mechanism = {{name='gaussian', noise_multiplier={NOISE}}}\n{AUTOMATIC}")
     release(root)
@@ -229,6 +237,7 @@ def test_own_dp_does_not_count_in_a_sum_with_exact_peers(root, client):
     assert_needs_operator(root, statistics_job(root, SECURE))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mechanism", "allows_dp"), [("temperature", False), ("prototypes", True)])
 def test_releases_of_fedkd_0_2_count(root, client, mechanism, allows_dp):
     old_state = Path(__file__).with_name("ledgers_0_2") / mechanism

@@ -53,6 +53,7 @@ def decisions(client, *fields):
     return [tuple(entry["decision"].get(field) for field in fields) for entry in entries]
 
 
+@pytest.mark.slow
 def test_operators_decisions_are_recorded_with_their_identity(client, capsys, monkeypatch):
     monkeypatch.setenv("LOGNAME", "somebody else")
     first, second, third = (submit(client.parents[1]) for _ in range(3))
@@ -142,6 +143,7 @@ def test_damaged_ledger_prevents_approvals_but_not_rejections(client):
     assert file.read_text() == damaged
 
 
+@pytest.mark.slow
 def test_provoked_refusals_do_not_hide_an_approval(client, capsys):
     approve(client, job := submit(client.parents[1]))
     for index in range(25):

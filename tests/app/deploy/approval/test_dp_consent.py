@@ -48,6 +48,7 @@ def test_job_without_dp_is_refused_before_any_data_is_read(tmp_path, policy, ove
     assert not (client / "state" / job.id / "0").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["epsilon = 3", "allow_without_dp = true"])
 def test_budget_or_consent_admits_the_job(tmp_path, policy):
     client = deploy_reviews(root := tmp_path / "d")
@@ -74,6 +75,7 @@ def test_gate_refuses_a_job_that_was_approved_without_consent(tmp_path):
     assert not read_refusal(ask(client, job.runs[0], "predict_transfer", transfer_id=public_id))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "privacy",
     [
@@ -108,6 +110,7 @@ def policy_for(scenario):
     return demo_policy(scenario, 0, "a", prepare_run(scenario, 0))
 
 
+@pytest.mark.slow
 def test_demo_consents_only_to_what_its_job_needs(tmp_path):
     private = small(tmp_path / "private", public=True, privacy={"epsilon": 3})
     assert policy_for(private) == {"epsilon": 3, "delta": 1e-5}

@@ -91,6 +91,7 @@ def test_job_costs_what_the_client_forecast(tmp_path, mechanism, secure):
     assert compute_unmasked_epsilon(events, 1e-5) == pytest.approx(worst, rel=1e-3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", [DP_SGD, PATE], ids=["dp-sgd", "pate"])
 def test_statistics_are_drawn_once_even_after_a_second_approval(tmp_path, mechanism):
     root = deploy(tmp_path, "epsilon = 20\n")
@@ -106,6 +107,7 @@ def test_statistics_are_drawn_once_even_after_a_second_approval(tmp_path, mechan
     assert len(open_budget(client / "state", "").ledger.events) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "policy",
     [

@@ -225,6 +225,7 @@ def test_batches_of_an_approved_transformer_count_toward_the_memory_limit(client
         JobPlan(client, forge(job, student=student | {key: 10**6}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("policy", "allowed"), [("", 1), (DP_SGD, 2)])
 def test_each_seed_counts_as_a_job_for_automatic_approval(tmp_path, policy, allowed):
     root = tmp_path / "seeds"

@@ -36,6 +36,7 @@ def upgraded_client(root: Path, mechanism: str, policy: str) -> Path:
     return client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mechanism", "level"), [("prototypes", "record"), ("client-prototypes", "client")]
 )

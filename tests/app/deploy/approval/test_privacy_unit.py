@@ -78,6 +78,7 @@ def test_job_can_strengthen_the_unit_but_not_weaken_it(tmp_path, own, requested,
     assert plan.seeds[0].config.declared_samples == (10 if expected == "person" else 50)
 
 
+@pytest.mark.slow
 def test_person_level_dp_needs_a_group_column_and_a_declared_number_of_people(tmp_path):
     client = deploy(root := tmp_path / "d")
     with raises(PolicyError, key="data.group_column"):
@@ -93,6 +94,7 @@ def test_person_level_dp_needs_a_group_column_and_a_declared_number_of_people(tm
     assert parse_description(ask(client, job.runs[0], "query.describe"))["num_samples"] == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["record", "person"])
 def test_ledger_with_both_units_counts_both_and_only_claims_records(tmp_path, first):
     client = deploy(tmp_path / "d", **GROUPS)
@@ -114,6 +116,7 @@ def test_ledger_with_both_units_counts_both_and_only_claims_records(tmp_path, fi
         JobPlan(client, submit(client.parents[1], "seeds=[1]"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("prefix", "carries_over"), [("c", True), ("other", False)])
 def test_new_records_of_the_same_people_get_no_new_budget(tmp_path, prefix, carries_over):
     client = deploy(tmp_path / "d", **GROUPS)
@@ -128,6 +131,7 @@ def spent(client):
     return open_budget(client / "state", "").ledger.spent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [(GROUPS, {}), (GROUPS, VISITS), ({}, GROUPS)],
@@ -186,6 +190,7 @@ def test_only_the_operator_can_choose_client_level_dp(tmp_path, data):
     assert JobPlan(client, job).policy.protected_unit == "client"
 
 
+@pytest.mark.slow
 def test_invalid_texts_of_one_person_do_not_decide_the_approval(tmp_path):
     client = deploy(root := tmp_path / "d", path="private.jsonl", **GROUPS)
     valid = [{"text": text, "label": y, "customer": "c"} for text, y in reviews(20, "a")]

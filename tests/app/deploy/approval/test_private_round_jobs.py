@@ -110,6 +110,7 @@ def test_second_job_with_votes_is_not_forecast_as_a_free_replay(finished):
     assert JobPlan(root / "clients/a", submit(root, *JOB, "name='again'")).epsilon > 1.2 * forecast
 
 
+@pytest.mark.slow
 def test_statistics_with_the_whole_budget_rule_out_votes(tmp_path):
     root = deploy(tmp_path, POLICY)
     client = root / "clients/a"
@@ -122,6 +123,7 @@ def test_statistics_with_the_whole_budget_rule_out_votes(tmp_path):
     assert_refused(reply, PolicyError, code="second_split")
 
 
+@pytest.mark.slow
 def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     root = deploy(tmp_path, POLICY)
     client = root / "clients/b"
@@ -139,6 +141,7 @@ def test_client_without_consent_gives_its_statistics_the_whole_budget(tmp_path):
     )
 
 
+@pytest.mark.slow
 def test_review_forecasts_with_the_share_that_the_server_would_choose(tmp_path):
     client = deploy(tmp_path, POLICY) / "clients/a"
 
@@ -176,6 +179,7 @@ def test_invitation_shows_the_longest_schedule_and_its_consent_covers_a_shorter_
     assert not find_consent(client, job), "an invitation that showed five rounds"
 
 
+@pytest.mark.slow
 def test_refusal_of_a_secure_job_without_dp_names_the_missing_epsilon(tmp_path):
     root = deploy(tmp_path, POLICY)
     lines = review(root / "clients/a", "privacy.secure_aggregation=true")

@@ -32,6 +32,7 @@ def test_review_says_that_only_dp_hides_the_exact_size(tmp_path, policy, is_reve
     assert ("exact_size" in codes(approve(deploy_reviews(tmp_path / "d", policy)))) == is_revealed
 
 
+@pytest.mark.slow
 def test_review_says_if_the_client_adds_more_noise_than_the_job_asks_for(tmp_path):
     client = deploy_reviews(tmp_path / "d", "epsilon = 2")
     assert "dp_added" in codes(review(client))
@@ -86,6 +87,7 @@ def test_review_states_the_cost_of_the_job_before_its_settings(tmp_path):
     assert [*details(lines, "job_epsilon", "epsilon")] == [pytest.approx(0.5, rel=0.01)]  # half
 
 
+@pytest.mark.slow
 def test_review_names_a_teacher_that_cannot_read_the_inputs(tmp_path):
     client = hospitals.deploy(tmp_path) / "clients/a"
     configure(client, teacher={"model": "bow"})

@@ -85,6 +85,7 @@ def test_scenario_from_init_sends_only_the_declared_texts(options, shared):
     assert submit(file) == (shared, shared.get("data.source", 0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("transfer", "count"), [("source='public.csv'", 0), ("from='train', max_samples=60", 60)]
 )
@@ -112,6 +113,7 @@ def test_job_names_what_reveals_the_rows_that_stay(options, overrides, keys):
     assert (status.shared, status.indirect) == ({}, keys)
 
 
+@pytest.mark.slow
 def test_only_the_declared_images_are_sent():
     write_folder(Path("photos"), 120)
     assert submit(init("photos --clients 2 --public-samples 60"))[0] == {"data.source": 60}

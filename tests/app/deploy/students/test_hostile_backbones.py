@@ -109,6 +109,7 @@ def test_image_batches_count_toward_the_memory_limit(client, student, settings):
         JobPlan(client, image_job(client, student | settings))
 
 
+@pytest.mark.slow
 def test_fetch_loads_no_model_that_no_operator_approved(client, student, tmp_path):
     set_policy(client, AUTOMATIC)  # It declines students, so the policy ignores their settings.
     job = image_job(client, student)

@@ -168,6 +168,7 @@ def test_votes_on_other_scores_or_queries_are_in_no_sum(server):
     assert refused == {"b": "inputs", "c": "transfer_id"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_records", [1, 21], ids=["record", "person"])
 def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, num_records):
     """Hospital b lacks the first patient of a, so all its other rows have moved."""

@@ -102,6 +102,7 @@ def refused_keys(session):
     return {name: refusal.key for name, refusal in session.refusals.items()}
 
 
+@pytest.mark.slow
 def test_client_with_another_student_is_in_no_sum(server):
     student = server.send_student(1, "abc")
     server.send_student(1, "d", seed=1)
@@ -123,6 +124,7 @@ def test_rounds_cannot_be_weighted_differently(server):
     assert refused_keys(session) == dict.fromkeys("abc", "total_samples")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("index", "members"), [(1, NAMES), (2, "abc")], ids=["after-validation", "between-rounds"]
 )

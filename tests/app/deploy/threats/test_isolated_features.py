@@ -119,6 +119,7 @@ def test_client_with_dp_computes_features_one_sample_at_a_time(
     assert list(tmp_path.glob(f"d/clients/a/**/{leaves}")), "the job must take the intended route"
 
 
+@pytest.mark.slow
 def test_teacher_that_an_earlier_version_trained_is_refused_until_a_refresh(serve, tmp_path):
     serve("backbone", DP_SGD)
     client = tmp_path / "d/clients/a"
