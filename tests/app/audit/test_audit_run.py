@@ -86,6 +86,7 @@ def test_audit_reports_metrics_for_every_client_and_attack(audited):
         assert word in output
 
 
+@pytest.mark.slow
 def test_audit_reports_embedding_attack(audited, capsys):
     finished, output = audited
     audit = read_json(finished.seeds[0].root / "audit.json")
@@ -102,6 +103,7 @@ def test_audit_reports_embedding_attack(audited, capsys):
     assert set(printed.split()) <= set(output.split())
 
 
+@pytest.mark.slow
 def test_privacy_audit_query_results_contain_no_text_and_are_not_transmitted(audited):
     finished, _ = audited
     audit_dir = finished.seeds[0].root / "audit"
