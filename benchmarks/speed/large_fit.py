@@ -1,6 +1,6 @@
 """Measure ``fedkd.fit`` on many rows, columns and classes, with ten sites and no baselines.
 
-    python -m benchmarks.speed.large_fit CASE [--save]
+    python -m benchmarks.speed.large_fit CASE
 
 ``start`` stops when the first client is given work. The other cases run to the end. ``banking77``
 needs that folder under ``FEDKD_DATA``, and the tables are generated. Times are CPU seconds from the
@@ -27,8 +27,6 @@ import pandas as pd
 from flwr.app import Message
 from threadpoolctl import threadpool_limits
 
-from benchmarks.speed import report
-from benchmarks.speed.records import save_records
 from fedkd import fit
 from fedkd.app.engines.inline import handle_message
 
@@ -101,7 +99,6 @@ def main() -> None:
     """Measure one case in an empty directory."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("case", choices=[*SHAPES, "banking77"])
-    parser.add_argument("--save", action="store_true", help="store the result in the report")
     args = parser.parse_args()
     if args.case in SHAPES:
         frame = make_table(*SHAPES[args.case])
@@ -112,10 +109,7 @@ def main() -> None:
     with TemporaryDirectory() as folder, chdir(folder), threadpool_limits(1):
         metrics = measure_start(frame) if args.case == "start" else measure_run(frame)
     shape = {"rows": len(frame), "columns": frame.shape[1] - 1, "classes": frame["label"].nunique()}
-    print(metrics)
-    if args.save:
-        save_records("large_fit", [{"case": args.case} | shape | metrics], "case")
-        report.update()
+    print(shape | metrics)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ Each table is inserted between ``<!-- results:NAME -->`` and ``<!-- end -->``.
 
 from __future__ import annotations
 
-import json
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -13,17 +12,10 @@ from statistics import geometric_mean
 
 from benchmarks.evidence import REPORTS, Record
 from benchmarks.speed.features.catalog import FEATURES, FLOOR
-from benchmarks.speed.records import RESULTS, read_records
+from benchmarks.speed.records import read_records
 
 PAGE = REPORTS / "performance.md"
 INTERFACE_TITLES = {"python": "Python", "cli": "CLI"}
-SOLVERS = (
-    "POT batch, envelope gradient",
-    "ott-jax kernel, 100 steps",
-    "naive PyTorch",
-    "loop of exact LPs",
-    "geomloss, converged",
-)
 _MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
@@ -40,7 +32,7 @@ def update() -> None:
 
 def section(name: str) -> str:
     """Return the table of one benchmark's stored results, with their origin."""
-    records = _read_transport() if name == "transport" else read_records(name)
+    records = read_records(name)
     if not records:
         return "No results are stored."
     return f"{FORMATS[name](records)}\n\n{_origin(records)}"
@@ -83,7 +75,7 @@ def format_peers(records: Sequence[Record]) -> str:
             "Tool": run["tool"],
             "AUROC": _cell(run, "auroc", ".3f"),
             "Wall s": _cell(run, "wall_seconds", ".1f"),
-            "Wall ÷ Flower": _cell(run, "ratio", ".2f") if "wall_seconds" in run else "",
+            "Wall ÷ Flower": _cell(run, "ratio", ".2f"),
             "CPU s": _cell(run, "cpu_seconds", ".1f"),
             "Workers × threads": f"{run['workers']} × {run['threads']}" if "workers" in run else "",
             "Rounds": run["rounds"],
@@ -107,58 +99,6 @@ def _format_fit(records: Sequence[Record]) -> str:
         cells = {title: f"{mean:.1f}" for title, mean in means.items()}
         rows.append({"Job": job, "Seeds": len(runs)} | cells)
     return table(rows)
-
-
-def _format_large(records: Sequence[Record]) -> str:
-    sizes = ("rows", "columns", "classes", "clients")
-    rows = [
-        {"Case": f"`{run['case']}`"}
-        | {size.capitalize(): _cell(run, size, ",") for size in sizes}
-        | {
-            "CPU s": _cell(run, "cpu_seconds", ".3g"),
-            "`read_csv` s": _cell(run, "pandas_cpu_seconds", ".2g"),
-            "Peak GB": _cell(run, "peak_gb", ".1f"),
-            "Disk MB": _cell(run, "disk_mb", ",.0f"),
-            "Accuracy": _cell(run, "accuracy", ".3f"),
-        }
-        for run in records
-    ]
-    return table(rows)
-
-
-def _format_steps(records: Sequence[Record]) -> str:
-    cases = {
-        "fedproto": ("A round of FedProto, against HtFLlib", "cpu_seconds", "htfllib_cpu_seconds"),
-        "empty_step": (
-            "An empty step with 2,000 rounds scheduled, against 10",
-            "cpu_seconds_2000_rounds",
-            "cpu_seconds_10_rounds",
-        ),
-    }
-    rows = []
-    for run in records:
-        title, own, other = cases[run["case"]]
-        times = {"CPU s": _cell(run, own, ".3g"), "Other": _cell(run, other, ".3g")}
-        rows.append({"Run": title} | times | {"Median ratio": _cell(run, "ratio", ".2f")})
-    return table(rows)
-
-
-def _format_transport(records: Sequence[Record]) -> str:
-    rows = []
-    for (case,), runs in _group(records, "case").items():
-        solvers = {run["solver"]: run for run in runs}
-        row = {"Case": case, "fedkd ms": _cell(solvers["fedkd"], "milliseconds", ".3g")}
-        row["Gradient error"] = _cell(solvers["fedkd"], "gradient_error_p99", ".0e")
-        for name in SOLVERS:
-            run = solvers.get(name, {})
-            row[name] = "NaN" if "NaN" in run.get("note", "") else _cell(run, "ratio", ",.1f")
-        rows.append(row)
-    return table(rows)
-
-
-def _read_transport() -> list[Record]:
-    results = json.loads((RESULTS / "transport.json").read_text("utf-8"))
-    return [row | results["machine"] for row in results["rows"]]
 
 
 def _origin(records: Sequence[Record]) -> str:
@@ -198,10 +138,6 @@ FORMATS: dict[str, Callable[[Sequence[Record]], str]] = {
     "peers": format_peers,
     "fit": _format_fit,
     "features": format_features,
-    "large_fit": _format_large,
-    "scale": _format_large,
-    "steps": _format_steps,
-    "transport": _format_transport,
 }
 
 

@@ -1,6 +1,6 @@
 """Measure CPU time and peak memory with millions of rows and hundreds of clients.
 
-    python -m benchmarks.speed.scale [reading] [million] [five-million] [text-clients] [--save]
+    python -m benchmarks.speed.scale [reading] [million] [five-million] [text-clients]
 
 Each case runs in its own single-threaded process, without workers or the cache.
 The tables are generated: four sites with one CSV file each, 15
@@ -28,9 +28,6 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pyarrow.csv
-
-from benchmarks.speed import report
-from benchmarks.speed.records import save_records
 
 NUM_ROWS = {"reading": 10**6, "million": 10**6, "five-million": 5 * 10**6}
 CASES = (*NUM_ROWS, "text-clients")
@@ -167,7 +164,6 @@ def _peak_gb() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", help=f"any of {', '.join(CASES)} (default: all)")
-    parser.add_argument("--save", action="store_true", help="store the results in the report")
     arguments = parser.parse_args()
     if unknown := set(arguments.cases) - set(CASES):
         parser.error(f"unknown cases: {', '.join(sorted(unknown))}")
@@ -175,9 +171,6 @@ def main() -> None:
     for case in arguments.cases or CASES:
         metrics = {key: round(value, 3) for key, value in measure(case).items()}
         print(case, metrics, flush=True)
-        if arguments.save:
-            save_records("scale", [{"case": case} | metrics], "case")
-            report.update()
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """Benchmark the forward and backward pass of the Sinkhorn loss against other solvers.
 
-    python benchmarks/speed/transport.py --quick --json benchmarks/results/transport.json
+    python benchmarks/speed/transport.py --quick
 
 All solvers are warmed up and then interleaved in one process. Times are median single-thread CPU
 time; fast calls are repeated back to back, as in training. Solvers that need too much memory or

@@ -27,8 +27,6 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 import fedkd
-from benchmarks.speed import report
-from benchmarks.speed.records import save_records
 from benchmarks.speed.steps import algorithms
 from benchmarks.speed.steps.algorithms import BATCH_SIZE, DIM, LEARNING_RATE, NUM_CLASSES
 from fedkd._utils.plugins import load_plugins
@@ -168,7 +166,7 @@ def compare_schedules() -> dict[str, float]:
 
 
 def main() -> None:
-    """Run both comparisons, and print and save the results."""
+    """Run both comparisons, and print the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("checkout", type=Path, help="a checkout of HtFLlib")
     checkout = parser.parse_args().checkout.resolve()
@@ -178,8 +176,6 @@ def main() -> None:
     with TemporaryDirectory() as root, TemporaryDirectory(dir=root) as folder, chdir(folder):
         results = {"fedproto": compare_fedproto(checkout), "empty_step": compare_schedules()}
     print(results)
-    save_records("steps", [{"case": case} | values for case, values in results.items()], "case")
-    report.update()
 
 
 if __name__ == "__main__":

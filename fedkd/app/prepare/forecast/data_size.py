@@ -18,7 +18,7 @@ from fedkd.errors import FedkdError, ScenarioError
 from fedkd.results.formatting import format_bytes
 
 MIN_SAMPLE_BYTES = 128  # for a sample's hash, label, indices and soft labels, without its content
-# Fitted to the peaks of the large tables in benchmarks/reports/performance.md.
+# Fitted to the peaks of the large tables in benchmarks/speed/large_fit.py.
 LIBRARY_BYTES = 600_000_000
 CELL_BYTES = 44  # with the copies that exist at the same time
 FEATURE_BYTES = 4
