@@ -186,6 +186,15 @@ def write_readme(
     write_text(folder / README_FILE, text)
 
 
+def read_card(folder: Path) -> tuple[dict[str, Any], str]:
+    """Return a model card's YAML front matter, and the text after it."""
+    import yaml  # noqa: PLC0415  # The Hub's `ModelCard` would take 0.3 s to import.
+
+    text = (folder / README_FILE).read_text(encoding="utf-8")
+    header = _FRONT_MATTER.match(text)
+    return (dict(yaml.safe_load(header[1]) or {}), text[header.end() :]) if header else ({}, text)
+
+
 def update_readme(
     folder: Path, sections: Mapping[str, str], front_matter: Mapping[str, Any]
 ) -> None:
@@ -193,14 +202,10 @@ def update_readme(
 
     ``sections`` maps titles to text. Existing sections are replaced; new ones precede the license.
     """
-    import yaml  # noqa: PLC0415  # The Hub's `ModelCard` would take 0.3 s to import.
+    import yaml  # noqa: PLC0415
 
     file = folder / README_FILE
-    body = file.read_text(encoding="utf-8")
-    data: dict[str, Any] = {}
-    if header := _FRONT_MATTER.match(body):
-        data = yaml.safe_load(header[1]) or {}
-        body = body[header.end() :]
+    data, body = read_card(folder)
     data = {key: value for key, value in {**data, **front_matter}.items() if value is not None}
     for entry in front_matter.get("model-index", ()):
         entry["results"][0]["task"] = {"type": data.get("pipeline_tag")}

@@ -40,7 +40,13 @@ from fedkd.federation.privacy.ledger import LedgerEntry, release_identity
 from fedkd.federation.privacy.ledger_comparison import LedgerComparison, compare_ledgers
 from fedkd.federation.releases.statistic import STATISTIC_ROWS
 from fedkd.generators import load_generator
-from fedkd.models.serialization import METADATA_FILE, README_FILE, checkpoint_dir, update_readme
+from fedkd.models.serialization import (
+    METADATA_FILE,
+    README_FILE,
+    checkpoint_dir,
+    read_card,
+    update_readme,
+)
 from fedkd.results.seed_result import SeedResult, read_result
 
 _DESCRIPTIONS = {
@@ -222,11 +228,8 @@ def describe_saved_ancestor(name: str, student: Path, num_samples: int) -> Ances
 
 def _read_front_matter(student: Path) -> dict[str, Any]:
     """Return the metadata of a student's model card, or nothing if it has no readable one."""
-    from huggingface_hub import ModelCard  # noqa: PLC0415  # slow to import
-
     try:
-        text = (student / README_FILE).read_text(encoding="utf-8")
-        return dict(vars(ModelCard(text, ignore_metadata_errors=True).data))
+        return read_card(student)[0]
     except Exception:  # Users edit cards, down to their encoding and their YAML.
         return {}
 

@@ -66,7 +66,15 @@ def choose_text(tables: Tables, given: ColumnRoles, prompts: Prompts | None = No
     text = infer_column_roles(columns, given).text
     if not given.text:
         _check_guessed_text(columns, text)
-    return text or (prompts.column("Text column", columns, None) if prompts else "text")
+    if text:
+        return text
+    if prompts:
+        return prompts.column("Text column", columns, None)
+    if "text" not in map(str.casefold, columns):
+        hint = f"If one does, name it, as in {option('--text', 'notes')}."
+        message = "Topics are found in texts, but no column seems to hold any."
+        raise DataError(message, key="--text", hint=hint)
+    return "text"
 
 
 def _check_guessed_text(columns: Columns, name: str | None) -> None:

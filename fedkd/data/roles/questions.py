@@ -141,18 +141,27 @@ def is_continuous(label: str, target: Float64Array, *, is_table: bool) -> bool |
         label: Name of the label column.
         target: Its numbers, shape (num_samples,).
         is_table: Whether the inputs are table rows. Texts and images often have many classes.
+
+    Example:
+        >>> most_intents = np.repeat(np.delete(np.arange(77.0), [0, 30]), 2)
+        >>> [is_continuous("label", most_intents, is_table=table) for table in (False, True)]
+        [False, True]
     """
     values = np.unique(target)
     if len(values) <= MAX_LEVELS:
         return False
     if (values % 1).any():
         return True
-    if matches(label, NAMES["nominal"]):
-        return False
     are_indices = values[0] in (0, 1) and values[-1] - values[0] == len(values) - 1
-    if are_indices and matches(label, *NAMES["label"][: 1 if is_table else 2]):
-        return False
     may_be_classes = len(values) <= min(MAX_NAMED_CLASSES, len(target) / 2)
+    # The sites may lack some of a corpus's classes.
+    are_most_indices = may_be_classes and values[0] >= 0 and 2 * len(values) > values[-1]
+    if (
+        matches(label, NAMES["nominal"])
+        or (are_indices and matches(label, *NAMES["label"][: 1 if is_table else 2]))
+        or (are_most_indices and not is_table and matches(label, NAMES["label"][0]))
+    ):
+        return False
     if are_indices and may_be_classes and matches(label, *TABLE_NAMES["label"]):
         return None
     is_many = len(values) > (MAX_CLASSES if are_indices else MAX_GUESSED_CLASSES)

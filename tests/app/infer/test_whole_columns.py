@@ -193,3 +193,9 @@ def test_ids_stay_inputs_if_the_sites_share_their_frequencies(infer, name, is_sh
     data = infer(sites).settings["data"]
     assert (name in data["schema"].names) == is_input
     assert data.get("group_column") == (None if is_input else name)
+
+
+def test_topics_of_a_table_without_texts_are_refused_as_such():
+    numbers = pd.DataFrame({"age": range(30), "dose": range(30, 60)})
+    with pytest.raises(ValueError, match="Topics are found in texts"):
+        fedkd.fit([numbers] * 2, topics=2)
