@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,6 +25,7 @@ from benchmarks.suite.federations import (
 )
 from benchmarks.suite.scores import PooledData
 from fedkd.app.baselines.fedavg import tune_learning_rate
+from fedkd.errors import ModelError
 
 TITLES = {"fielding": "1,200 rows", "marathi_news": "3,225 Marathi headlines"}
 ROWS = [
@@ -66,7 +68,11 @@ def tune_fedavg(data: PooledData) -> Record:
 
     @cache
     def run(learning_rate: float, local_epochs: int) -> Record:
-        return score_fedavg(data, {"learning_rate": learning_rate, "local_epochs": local_epochs})
+        hyperparameters = {"learning_rate": learning_rate, "local_epochs": local_epochs}
+        try:
+            return score_fedavg(data, hyperparameters)
+        except ModelError:  # It has diverged.
+            return {"brier": math.inf}
 
     rate = tune_learning_rate(lambda rate: run(rate, FIRST_EPOCHS)["brier"], FIRST_RATES)
     return min((run(rate, epochs) for epochs in LOCAL_EPOCHS), key=lambda record: record["brier"])
