@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import tarfile
+from dataclasses import asdict
 from pathlib import Path
 
 import numpy as np
@@ -19,9 +20,20 @@ from typer.testing import CliRunner
 import fedkd
 from fedkd.app.cli.app import app
 from fedkd.errors import ModelError
+from fedkd.federation.ancestors import read_ancestors
+from fedkd.federation.run_lookup import seed_guarantee
+from fedkd.results.parent_scores import read_parent_scores
+from fedkd.students.parent.experience import Experience
+from tests.patients import PATIENT_SCHEMA
 
 HERE = Path(__file__).parent
 RELEASES = sorted(file.parent.name for file in HERE.glob("*/students.json"))
+# The arguments of a small update with DP, whose sites may add classes.
+UPDATE = {
+    "schema": {"fields": PATIENT_SCHEMA["fields"][:-1]},
+    "student": {"model": "mlp", "hidden_sizes": [8], "epochs": 3},
+    "algorithm": {"rounds": 2},
+}
 
 
 def stored_network(num_features, num_classes):
@@ -57,8 +69,8 @@ def expected(release, part):
 
 
 def cases(part, section):
-    """Return each release and name in one section of the expected values."""
-    return [(release, name) for release in RELEASES for name in expected(release, part)[section]]
+    """Return each release and name in a section of the expected values, if the release has it."""
+    return [(r, name) for r in RELEASES for name in expected(r, part).get(section, ())]
 
 
 def read_inputs(folder, kind):
@@ -66,6 +78,7 @@ def read_inputs(folder, kind):
     values = json.loads((folder / "inputs.json").read_text("utf-8"))[kind]
     readers = {
         "table": pd.DataFrame,
+        "exported": pd.DataFrame,
         "reviews": pd.DataFrame,
         "texts": list,
         "pairs": lambda rows: list(map(tuple, rows)),
@@ -95,6 +108,16 @@ def outputs(model, inputs):
     if getattr(model, "bins", None) is not None:
         result["expected_values"] = model.predict_expected(inputs).round(7).tolist()
     return result
+
+
+def lineage(seed):
+    """Return what a run with a parent knows about the students before it, as JSON values."""
+    return {
+        "epsilon": seed_guarantee(seed).epsilon,
+        "ancestor_sizes": [ancestor.num_samples for ancestor in read_ancestors(seed)],
+        "experience": asdict(Experience.load(seed.main_student)),
+        "comparison": [asdict(score) for score in read_parent_scores([seed])],
+    }
 
 
 def command(*arguments, exit_code=0):

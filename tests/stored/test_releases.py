@@ -13,6 +13,7 @@ import fedkd
 from fedkd._utils.format_version import FORMAT_VERSION, OLDEST_FORMAT_VERSION
 from fedkd.app.deploy.approval.data_version import has_changed
 from fedkd.app.deploy.scheduler import Scheduler
+from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.reviews import configure
 from tests.stored import archives
 from tests.stored.archives import RELEASES, cases, command, expected
@@ -69,6 +70,13 @@ def test_run_keeps_its_scores_and_ledger(release, name, copied):
         return [line.split() for line in lines if line.startswith(("north", "south", "site-"))]
 
     assert totals(command("ledger", root / name).splitlines()) == totals(values["ledger"]) != []
+
+
+@pytest.mark.parametrize(("release", "name"), cases("runs", "children"))
+def test_child_keeps_its_ancestors_spending_and_its_comparison(release, name, stored):
+    values = expected(release, "runs")["children"][name]
+    assert values["ancestor_sizes"] and values["comparison"]
+    assert_contains(archives.lineage(RunDirectory(stored("runs") / name)), values)
 
 
 @pytest.mark.parametrize(("release", "name"), cases("runs", "sweeps"))

@@ -13,6 +13,7 @@ import shutil
 import sys
 import tarfile
 from contextlib import chdir
+from functools import partial
 from pathlib import Path
 
 import huggingface_hub.constants
@@ -51,6 +52,14 @@ MLP = {"model": "mlp", "hidden_sizes": [8], "max_steps": 30}
 FROZEN = {"model": "encoder", "name": ENCODER}
 QUICK = {"run.baselines": False, "data.transfer.max_samples": 100}
 ONE_ROUND = {"rounds": 1}
+# To stay small, the archives keep only these students, runs and deployments: those whose files
+# differ from the previous release's, and those that tests ask for by name.
+KEPT = {
+    *("students/child", "students/exported", "students/encoder", "students/encoder-pairs-copy"),
+    *("students/backbone", "students/topics-encoder", "students/topics", "students/transformer"),
+    *("students/mlp", "students/forest", "students/binned", "students/personalized-intercept"),
+    *("runs/wards", "runs/dp", "runs/child", "deployments/dp"),
+}
 
 
 def reviews(size, seed=0):
@@ -61,12 +70,31 @@ def reviews(size, seed=0):
     return pd.DataFrame({"review": texts, "label": labels})
 
 
+def exported(size, seed=0):
+    """Return patients with results at a limit, codes for missing values, and sets of diagnoses."""
+    rng = np.random.default_rng(seed)
+    rows = patients(size, seed)
+    rows["glucose"] = rows.glucose.mask(rng.random(size) < 0.2, -999)
+    rows["crp"] = [str(value) if value >= 3 else "<3" for value in rng.integers(0, 30, size)]
+    codes = ["I10", "E11.9", "J45.0", "N18.3", "K21.9", "F32.1", "M54.5"]
+    rows["diagnoses"] = [
+        ";".join(rng.choice(codes, rng.integers(1, 5), False)) for _ in range(size)
+    ]
+    return rows
+
+
+def with_new_class(size, seed):
+    rows = patients(size, seed)
+    return rows.assign(outcome=rows.outcome.mask(rows.glucose > 110, "diabetic"))
+
+
 def samples(size, seed=0):
     """Return inputs of each kind."""
     rng = np.random.default_rng(seed)
     texts = reviews(size, seed).review.tolist()
     return {
         "table": patients(size, seed).drop(columns="outcome"),
+        "exported": exported(size, seed).drop(columns="outcome"),
         "reviews": pd.DataFrame({"review": texts}),
         "texts": texts,
         "pairs": list(zip(texts, texts[::-1], strict=True)),
@@ -185,6 +213,11 @@ def table_students():
     sites = [stays(120, seed) for seed in range(2)]
     options = {"student": MLP, "teachers": MLP, "algorithm": ONE_ROUND, "overrides": QUICK}
     yield "binned", fedkd.fit(sites, "target", bins=3, **options).student, "table"
+    sites = [exported(120, seed) for seed in range(2)]
+    yield "exported", fedkd.fit(sites, "outcome", **options).student, "exported"
+    parent = fedkd.fit([patients(120, seed) for seed in range(2)], "outcome", **options)
+    sites = [with_new_class(120, seed) for seed in range(2, 4)]
+    yield "child", fedkd.fit(sites, "outcome", parent=parent, **options).student, "table"
 
 
 def text_students():
@@ -264,10 +297,12 @@ def write_students():
     models = {}
     for group in (topic_models, array_students, text_students, table_students):
         for name, model, kind in group():
+            if (folder := f"students/{name}") not in KEPT:
+                continue
             if model is not None:
-                model.save(f"students/{name}")
-            models[f"students/{name}"] = record(f"students/{name}", kind)
-    return ["students", "hub"], {"models": models}
+                model.save(folder)
+            models[folder] = record(folder, kind)
+    return [*models, "hub"], {"models": models}
 
 
 SCENARIO = """name = "wards"
@@ -300,7 +335,7 @@ rounds = 2
 
 
 def write_runs():
-    """Write a scenario with its data and schema, its runs with and without DP, and a sweep."""
+    """Write a scenario with its data and schema, runs with and without DP, a child and a sweep."""
     for seed, name in enumerate(("north", "south")):
         patients(150, seed).to_csv(f"{name}.csv", index=False)
     Path("schema.json").write_text(json.dumps(PATIENT_SCHEMA, indent=1))
@@ -308,27 +343,36 @@ def write_runs():
     small = {"run.baselines": False}
     texts = [reviews(90, seed) for seed in range(2)]
     options = {"student": BOW, "teachers": BOW, "algorithm": ONE_ROUND}
-    results = {
-        "wards": ("table", fedkd.run("wards.toml")),
-        "dp": ("table", fedkd.run("wards.toml", small | {"name": "dp", "privacy.epsilon": 3})),
-        "texts": ("reviews", fedkd.fit(texts, **options, overrides=QUICK | {"name": "texts"})),
-        "topics": ("reviews", fedkd.fit(texts, topics=3, overrides=small | {"name": "topics"})),
+    later = {"north": with_new_class(150, 2), "south": with_new_class(150, 3)}
+    update = {"parent": "runs/dp", "epsilon": 2, **archives.UPDATE}
+    starts = {
+        "wards": ("table", partial(fedkd.run, "wards.toml"), {}),
+        "dp": ("table", partial(fedkd.run, "wards.toml"), small | {"privacy.epsilon": 3}),
+        "child": ("table", partial(fedkd.fit, later, "outcome", **update), QUICK),
+        "texts": ("reviews", partial(fedkd.fit, texts, **options), QUICK),
+        "topics": ("reviews", partial(fedkd.fit, texts, topics=3), small),
     }
-    models, runs = {}, {}
-    for name, (kind, result) in results.items():
+    models, runs, children, sweeps = {}, {}, {}, {}
+    for name, (kind, start, overrides) in starts.items():
+        if f"runs/{name}" not in KEPT:
+            continue
+        result = start(overrides=overrides | {"name": name})
+        if result.seeds[0].parent_student.is_dir():
+            children[os.path.relpath(result.seeds[0].root)] = archives.lineage(result.seeds[0])
         models[f"runs/{name}"] = record(f"runs/{name}", kind)
         runs[f"runs/{name}"] = {
             "folder": os.path.relpath(result.folder),
             "summary": json.loads((result.folder / "summary.json").read_text()),
             "ledger": command("ledger", f"runs/{name}").splitlines(),
         }
-    sweep = fedkd.sweep("wards.toml", {"student.epochs": [1, 2]}, small | {"name": "grid"})
-    trials = sorted(file.parents[1] for file in Path("runs/grid").glob("*/0/result.json"))
-    models |= {str(trial): record(trial, "table") for trial in trials}
-    sweeps = {os.path.relpath(sweep.report.parent): list(map(str, trials))}
+    if "runs/grid" in KEPT:
+        sweep = fedkd.sweep("wards.toml", {"student.epochs": [1, 2]}, small | {"name": "grid"})
+        trials = sorted(file.parents[1] for file in Path("runs/grid").glob("*/0/result.json"))
+        models |= {str(trial): record(trial, "table") for trial in trials}
+        sweeps[os.path.relpath(sweep.report.parent)] = list(map(str, trials))
     shutil.rmtree("runs/.cache", ignore_errors=True)
     files = ["runs", "north.csv", "south.csv", "schema.json", "wards.toml"]
-    return files, {"models": models, "runs": runs, "sweeps": sweeps}
+    return files, {"models": models, "runs": runs, "children": children, "sweeps": sweeps}
 
 
 def write_deployments():
@@ -342,6 +386,8 @@ def write_deployments():
     }
     models, deployments = {}, {}
     for name, job in jobs.items():
+        if f"deployments/{name}" not in KEPT:
+            continue
         Path(name).mkdir()
         with pytest.MonkeyPatch.context() as patch:
             patch.setitem(outages.JOBS, name, job)
@@ -372,7 +418,8 @@ def write_pickles():
     huggingface_hub.constants.HF_HUB_CACHE = "hub"
     stored = archives.expected(fedkd.__version__, "students")["models"]
     names = "topics topics-encoder topic-network cnn words lelp mlp personalized-blend binned"
-    models = {f"{name}.pickle": f"students/{name}" for name in names.split()}
+    folders = {name: f"students/{name}" for name in (*names.split(), "exported", "child")}
+    models = {f"{name}.pickle": folder for name, folder in folders.items() if folder in KEPT}
     for file, folder in models.items():
         Path(file).write_bytes(pickle.dumps(fedkd.load_student(folder)))
     return models, {"models": {file: stored[folder] for file, folder in models.items()}}
