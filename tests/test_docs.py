@@ -240,7 +240,8 @@ def test_training_and_results_guides_print_documented_output(
 ) -> None:
     """The second guide continues the first."""
     monkeypatch.chdir(tmp_path)
-    text = page_text("train", "In Python") + page_text("results")
+    text = page_text("train", "In Python") + page_text("train", "Updating a model")
+    text += page_text("results")
     names: dict = {}
     for snippet in python_blocks(text):
         exec(snippet, names)

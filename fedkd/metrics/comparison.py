@@ -24,7 +24,7 @@ def compare_models(
     *,
     is_unseen: bool = True,
 ) -> Notice:
-    """Describe the change in accuracy and NLL, with a verdict from a paired t-test of the NLL.
+    """Describe the change in accuracy and NLL, with a verdict from paired t-tests.
 
     Args:
         before: The earlier model's probabilities, shape (num_samples, num_classes).
@@ -54,7 +54,8 @@ def compare_models(
     if not is_old.all():
         accuracy = float(np.mean(after[~is_old].argmax(axis=1) == y_true[~is_old]))
         details["new_accuracy"] = accuracy
-        sentences.append(f"On {(~is_old).sum():,} of the new classes, accuracy is {accuracy:.3f}.")
+        count = (~is_old).sum()
+        sentences.append(f"On {count:,} samples of the new classes, accuracy is {accuracy:.3f}.")
     if not is_unseen:
         sentences.append("Whether the earlier student trained on them cannot be known.")
     return Notice(" ".join(sentences), code="comparison", **details)
@@ -67,13 +68,17 @@ def _compare(
     rows = np.arange(len(y_true))
     losses = -np.log(probs[:, rows, y_true].clip(np.exp(-MAX_NLL)))
     people = np.unique(groups, return_inverse=True)[1]
-    changes = np.bincount(people, losses[1] - losses[0])
+    hits = (probs.argmax(axis=2) == y_true).astype(float)
     verdict = "no clear difference"
-    can_test = len(changes) >= MIN_PEOPLE and np.ptp(changes)
-    if can_test and scipy.stats.ttest_1samp(changes, 0).pvalue < 0.05:
-        verdict = "better" if changes.sum() < 0 else "worse"
+    # A few large losses can hide a clear change in the errors, so those are tested too.
+    for values, level in ((losses, 0.05), (-hits, 0.01)):
+        changes = np.bincount(people, values[1] - values[0])
+        can_test = len(changes) >= MIN_PEOPLE and np.ptp(changes)
+        if can_test and scipy.stats.ttest_1samp(changes, 0).pvalue < level:
+            verdict = "better" if changes.sum() < 0 else "worse"
+            break
 
-    accuracy = (probs.argmax(axis=2) == y_true).mean(axis=1).tolist()
+    accuracy = hits.mean(axis=1).tolist()
     nll = losses.mean(axis=1).tolist()
     text = (
         f"accuracy went from {accuracy[0]:.3f} to {accuracy[1]:.3f} and NLL from {nll[0]:.3f} to "

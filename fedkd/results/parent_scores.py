@@ -11,6 +11,7 @@ from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.federation.run_directory import RunDirectory
 
 ALL_SITES = "all sites"
+EARLIER_SITES = "earlier sites"  # their test samples, as far as the run's own sites lack them
 
 
 @dataclass(frozen=True)
@@ -18,7 +19,7 @@ class ParentScore:
     """Both students' accuracy on some test samples, averaged over the seeds.
 
     Attributes:
-        site: The client that has the samples, or ``ALL_SITES``.
+        site: The client that has the samples, ``ALL_SITES`` or ``EARLIER_SITES``.
         classes: "old" for samples of the parent's classes, or "new" for the others.
         num_samples: The mean number of samples.
         parent: The earlier student's accuracy.
@@ -54,10 +55,11 @@ def join_parent_scores(folds: Sequence[RunDirectory], seed: RunDirectory) -> Non
     """Give a cross-validated seed any scores of its folds, as if their test sets were one."""
     files = list(filter(None, (read_json_or_none(fold.parent_scores) for fold in folds)))
     scores = []
-    for records in _group(files).values():
+    for (site, _), records in _group(files).items():
         sizes = [record["num_samples"] for record in records]
         means = {key: fmean([r[key] for r in records], sizes) for key in ("parent", "child")}
-        scores.append(records[0] | means | {"num_samples": sum(sizes)})
+        size = max(sizes) if site == EARLIER_SITES else sum(sizes)  # Each fold has all of those.
+        scores.append(records[0] | means | {"num_samples": size})
     if scores:
         is_unseen = all(file["is_unseen"] for file in files)
         write_json(seed.parent_scores, {"is_unseen": is_unseen, "scores": scores})

@@ -14,11 +14,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd._utils.gradient_steps import log_steps
 from fedkd._utils.progress import label_stages
 from fedkd._utils.seeds import derive_seed
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
+from fedkd.data.samples import Samples
 from fedkd.data.server_config import SERVER
 from fedkd.data.split.server_data import ServerDataset
 from fedkd.data.split.transfer import whole_groups
@@ -41,32 +42,35 @@ from fedkd.pipeline.rounds import RoundStudent
 from fedkd.students.student_trainer import StudentTrainer
 
 
-def load_server_rows(plan: Plan, folder: RunDirectory) -> LocalData:
-    """Read all of the server's labeled samples, and hold out a tenth if the clients do."""
-    rows = ServerDataset.read(folder.server).samples
-    # The samples are shuffled, and the first are unseen by the server's independent teacher.
-    num_held_out = whole_groups(rows, range(len(rows)), round(VALIDATION_FRACTION * len(rows)))
+def load_server_rows(
+    plan: Plan, folder: RunDirectory, stand_ins: Samples | None = None
+) -> LocalData:
+    """Join the server's labeled samples and a parent's, and hold out a tenth if the clients do."""
+    parts = [ServerDataset.read(folder.server).samples] if plan.has_server_site else []
+    parts += [stand_ins] if stand_ins else []
+    trained = []
+    for part in parts:
+        # The samples are shuffled, and the first are unseen by the server's independent teacher.
+        num_held_out = whole_groups(part, range(len(part)), round(VALIDATION_FRACTION * len(part)))
+        trained.append(np.arange(len(part)) >= num_held_out)
+    rows, *others = parts
+    inputs = rows.inputs.concat([part.inputs for part in others]) if others else rows.inputs
+    groups = list(rows.group)
+    if groups:  # Each stand-in is another person.
+        groups += (f"stand-in {index}" for index in range(len(rows), len(inputs)))
     is_validated = plan.algorithm.validates_student and not plan.skips_validation
     # Clients receive the generator, so these statistics get the same noise and word threshold as
     # theirs. Only someone who has all of the samples can derive the key.
-    key = fingerprint(sorted(rows.inputs.content_keys())).encode()
+    key = fingerprint(sorted(inputs.content_keys())).encode()
     return LocalData(
-        rows.inputs,
-        rows.label,
+        inputs,
+        np.concatenate([part.label for part in parts]),
         Perturbation(key, min_document_frequency=plan.privacy.min_document_frequency),
-        rows.group,
+        groups,
         min_frequency=1,  # Nobody else chooses the queries, and so could probe for a rare word.
         holds_out=is_validated and not plan.num_folds,
-        earlier={"used": np.ones(len(rows), bool), "trained": np.arange(len(rows)) >= num_held_out},
+        earlier={"used": np.ones(len(inputs), bool), "trained": np.concatenate(trained)},
     )
-
-
-def add_voters(data: LocalData | None, inputs: Inputs, labels: Int64Array) -> LocalData:
-    """Add samples to any that the server has, for a job in which each only casts its votes."""
-    if data is not None:
-        inputs = data.inputs.concat([inputs])
-        labels = np.concatenate([data.labels, labels])
-    return LocalData(inputs, labels, Perturbation(), (), min_frequency=1, holds_out=False)
 
 
 @dataclass(frozen=True)

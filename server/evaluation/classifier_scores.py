@@ -110,6 +110,8 @@ def evaluate_classifiers(
         metrics[key] |= distillation_gap(probs, students[key], y_true)
     input_type = context.plan.data.input_type
     notices = check_against_constant(outcome.students, baselines, metrics, bootstrap, input_type)
+    if folder.parent_student.is_dir() and not np.ptp(y_true):
+        notices = []  # An update may bring only a new class, which a constant predicts best.
     write_labels(folder, space)
     has_few_clients = len(context.clients) <= MAX_PAIRWISE_CLIENTS
     saved = _as_stored(folder, predictions if has_few_clients else {**students, **baselines})

@@ -39,6 +39,11 @@ class Inheritance:
         return replace(given, text=self.columns[0]) if spec.input_type == "text" else given
 
     @property
+    def public_schema(self) -> DataSchema | None:
+        """The schema of its table, if that was declared and so also serves under DP."""
+        return self.schema if self.schema.fields and self.schema.origin == "declared" else None
+
+    @property
     def columns(self) -> Sequence[str]:
         """The columns that it reads."""
         return self.spec.columns if self.spec else ()

@@ -102,10 +102,11 @@ class ClassificationData:
     def write_task_files(self, folder: RunDirectory) -> None:
         """Write the policies, and any parent and server data."""
         if self.parent is not None:
-            from fedkd.app.prepare.parent_overlap import record_overlap  # noqa: PLC0415  # slow
+            from fedkd.app.prepare.parent_overlap import keep_test_samples, record_overlap  # noqa: PLC0415  # slow
 
             self.parent.copy_to(folder)
             record_overlap(self.parent, self.federation.clients, folder)
+            keep_test_samples(self.parent, self.federation, folder)
         for index, client in enumerate(self.federation.clients):
             if client.name in self.policies.policies:
                 write_policy(folder.client(index), self.policies.policies[client.name])
@@ -294,8 +295,10 @@ def _load_federation(
         federation = draft_missing_domains(federation, scenario, parent.schema if parent else None)
     check_table_size(scenario, federation)
     notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
-    notes += tuple(parent.check_guarantee(scenario) if parent else ())
-    federation = replace(federation, warnings=(*federation.warnings, *notes))
+    warnings = (*federation.warnings, *notes)
+    if parent is not None:
+        warnings = (*parent.drop_known_classes(warnings), *parent.check_guarantee(scenario))
+    federation = replace(federation, warnings=warnings)
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 
 

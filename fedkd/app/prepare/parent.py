@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Self
 
@@ -44,6 +45,7 @@ from fedkd.results.seed_result import read_result
 from fedkd.students.parent.experience import Experience, noise_of, run_noise
 
 _CARD_SIZES = re.compile(r"^- (\d+) clients? with ([\d,]+) private samples", re.MULTILINE)
+_FEW_SAMPLES = ("empty_class", "rare_classes")
 _OMIT = "or train afresh without a parent."
 
 
@@ -140,15 +142,33 @@ class SavedParent:
         TrainedClassifier.load(self.student)  # Fail before any client has spent its budget.
 
     def check_guarantee(self, scenario: Scenario) -> list[Notice]:
-        """Warn if a run has DP, but its student will inherit releases that had none."""
-        if not (scenario.plan.privacy.uses_dp and unprotected_clients(self.ancestors)):
+        """Warn if only the run has DP, or only the parent. The student then has no guarantee."""
+        uses_dp = scenario.plan.privacy.uses_dp
+        if uses_dp != bool(unprotected_clients(self.ancestors)):
             return []
+        if not uses_dp:
+            text = (
+                "The parent has a DP guarantee, but this run sets no `epsilon`, so the new student "
+                "will have none for the rows of this run."
+            )
+            return [Notice(text, code="update_without_dp")]
         text = (
             "The parent has learned from releases without DP, so the new student will have no "
             "guarantee. Epsilon only covers what the sites send in this run. For a student with a "
             f"guarantee, use a parent with DP, {_OMIT}"
         )
         return [Notice(text, code="parent_without_dp")]
+
+    def drop_known_classes(self, warnings: Sequence[str]) -> list[str]:
+        """Leave out the warnings about too few samples of classes that it already knows."""
+
+        def is_known(warning: str) -> bool:
+            if not (isinstance(warning, Notice) and warning.code in _FEW_SAMPLES):
+                return False
+            names = warning.details.get("classes") or [warning.details["name"]]
+            return set(names) <= set(self.class_names)
+
+        return list(filterfalse(is_known, warnings))
 
     def _check_inputs(self, new: InputSpec) -> None:
         """Raise :class:`ScenarioError` for another input type, or a column that it cannot read."""

@@ -8,22 +8,23 @@ keeps their hashes beside its clients, and hands them on to its own children.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray
-from fedkd._utils.files import read_json_or_none, write_arrays, write_json
+from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.app.engines.apps import import_app_module
 from fedkd.app.prepare.parent import SavedParent
-from fedkd.data.split.federated_data import ClientDataset
+from fedkd.data.samples import Samples
+from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.storage import fingerprint, load_dataset
+from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.splits import EARLIER_SPLIT_FILE
@@ -57,6 +58,51 @@ def record_overlap(
         write_arrays(run.client(index) / EARLIER_SPLIT_FILE, mask)
     is_seen = np.concatenate([mask["used"] for mask in masks[len(clients) :]])
     write_arrays(run.parent_overlap, {"test": is_seen})
+
+
+def keep_test_samples(parent: SavedParent, federation: FederatedData, run: RunDirectory) -> None:
+    """Give a run the earlier test samples that its clients lack, which show any forgetting."""
+    own = [data for client in federation.clients for data in (client.train, client.test)]
+    own += [federation.server.samples] if federation.server else []
+    spec = InputSpec.of(own[0].inputs)
+    if not run.parent_overlap.is_file() or len(spec.columns) > len(parent.spec.columns):
+        return  # They cannot be recognized, or would lack a column.
+    keys = {key for data in own for key in data.inputs.content_keys()}
+    people = {person for data in own for person in data.group}
+    classes = np.array([federation.class_names.index(name) for name in parent.class_names])
+    parts = []
+    for data in _unseen_test_sets(parent):
+        inputs = conform(data.inputs, spec)
+        is_new = np.array([key not in keys for key in inputs.content_keys()])
+        if data.group:
+            is_new &= [person not in people for person in data.group]
+        part = replace(data, inputs=inputs, label=classes[data.label])
+        parts.append(part.select(np.flatnonzero(is_new)))
+    if parts := list(filter(len, parts)):
+        inputs = parts[0].inputs.concat([part.inputs for part in parts[1:]])
+        columns = {"label": np.concatenate([part.label for part in parts]).tolist()}
+        if all(part.group for part in parts):
+            columns["group"] = [person for part in parts for person in part.group]
+        write_dataset(run.parent_test, inputs, **columns)
+
+
+def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
+    """Yield the test samples of a simulated parent's run on which no ancestor has trained."""
+    run = parent.run
+    assert run is not None
+    has_mask = run.parent_overlap.is_file()
+    is_seen = read_arrays(run.parent_overlap)["test"].astype(bool) if has_mask else None
+    start = 0
+    for index in range(len(run.read_manifest().clients)):
+        data = Samples.of(**load_dataset(run.client(index) / "test.jsonl"))
+        rows = np.arange(len(data))
+        if is_seen is not None:
+            rows = rows[~is_seen[start + rows]]
+        start += len(data)
+        if len(rows):
+            yield data.select(rows)
+    if run.parent_test.is_file():
+        yield Samples.of(**load_dataset(run.parent_test))
 
 
 def _describe_generations(parent: SavedParent) -> list[dict[str, Any]] | None:

@@ -52,7 +52,7 @@ from fedkd.results.formatting import (
     format_number,
     join_words,
 )
-from fedkd.results.parent_scores import ALL_SITES, read_parent_scores
+from fedkd.results.parent_scores import ALL_SITES, EARLIER_SITES, read_parent_scores
 from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
@@ -63,7 +63,7 @@ from fedkd.results.seed_result import (
 from fedkd.results.seed_warnings import describe_shortfall, one_per_code, warning_code
 
 ECE_WARNING_THRESHOLD = 0.1
-MAX_UPDATE_ROWS = 22  # ten sites and their total, with old and new classes
+MAX_UPDATE_ROWS = 23  # ten sites and their total with old and new classes, and the earlier sites
 MAX_PLACES = 4  # pairs of a host and a device
 _ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a client’s own"}
 
@@ -94,6 +94,7 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
     fields = [
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
+        ("Update", results[0].comparison),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
         *(("Teachers", text) for text in describe_teacher_models(results[0])[:MAX_TEACHERS]),
         *_describe_students(results, summary),
@@ -102,7 +103,7 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
         *(("Sent", text) for text in describe_sent(results)),
         ("Allowed", describe_allowed(results[0])),
         ("Privacy", guarantee),
-        *((" ", text) for text in caveats),
+        *((" ", text) for text in caveats if text != results[0].comparison),
         *(("Warning", text) for text in (*losses, *one_per_code(others))),
     ]
     blocks = [
@@ -138,7 +139,7 @@ def _format_update(results: Sequence[SeedResult]) -> str:
             format_number(score.child),
         ]
         for score in scores
-        if score.site == ALL_SITES or len(scores) <= MAX_UPDATE_ROWS
+        if score.site in (ALL_SITES, EARLIER_SITES) or len(scores) <= MAX_UPDATE_ROWS
     ]
     return format_table(["accuracy", "samples", "parent", "child"], rows) if rows else ""
 

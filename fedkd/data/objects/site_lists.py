@@ -57,7 +57,12 @@ class SiteList:
 
 
 def read_sites(
-    sites: Any, settings: Mapping[str, Any], *, needs_labels: bool = True, server: Any = None
+    sites: Any,
+    settings: Mapping[str, Any],
+    *,
+    needs_labels: bool = True,
+    server: Any = None,
+    is_update: bool = False,
 ) -> SiteList:
     """Check and name the sites.
 
@@ -66,6 +71,7 @@ def read_sites(
         settings: The keys of the ``[data]`` table that were given.
         needs_labels: If false, a site can be a plain sequence of texts.
         server: The value of ``server.source``, which can have any form that a site can.
+        is_update: Whether a parent has learned from other sites, so that one is enough.
 
     Raises:
         ValueError: If there are fewer than two sites, one is empty, or their shapes differ.
@@ -74,7 +80,7 @@ def read_sites(
     notices: list[Notice] = []
     if isinstance(sites, DataFrameGroupBy):
         sites, notices = split_groups(sites)
-    entries = _list_entries(sites)
+    entries = _list_entries(sites, 1 if is_update else 2)
     if not needs_labels:
         entries = {i: _texts_as_frame(data, f"sites[{i!r}]") for i, data in entries.items()}
     names = list(map(str, sites)) if isinstance(sites, Mapping) else _default_names(entries)
@@ -118,7 +124,7 @@ def read_labeled_site(data: Any, name: str, key: str) -> SiteData:
     return read_site(data, name, key)
 
 
-def _list_entries(sites: Any) -> dict[Any, Any]:
+def _list_entries(sites: Any, min_count: int) -> dict[Any, Any]:
     """Return each site's data by its key or position."""
     if isinstance(sites, str | os.PathLike):
         sites = find_client_files(existing_path(sites, "sites")) or [sites]
@@ -127,7 +133,7 @@ def _list_entries(sites: Any) -> dict[Any, Any]:
         message = "$key must hold several sites, but it is a single $value."
         raise ArgumentTypeError(message, key="sites", value=type(sites).__name__, hint=_SITES_HINT)
     entries = dict(sites) if isinstance(sites, Mapping) else dict(enumerate(sites))
-    if len(entries) < 2:
+    if len(entries) < min_count:
         message = "$key must hold at least two sites, but it has $value."
         raise ArgumentError(message, key="sites", value=len(entries), hint=_SITES_HINT)
     if entries.keys() <= SPLITS:

@@ -1,9 +1,9 @@
-"""Let a parent's samples take part in a private job, in place of the rows that are gone.
+"""Let a parent's samples take part in a job with new classes, in place of the rows that are gone.
 
-Under DP, a new class is only known from noisy queries. A student would tell those from replayed
+The server knows a new class only from noisy queries. A student would tell those from replayed
 samples by their noise, and then take real rows of that class for old ones. So the replayed samples
-also join the statistics and the votes, as a site of the server's. All classes' queries then have
-the same noise, and the votes of real rows place the border.
+also join the statistics and the rounds, as a site of the server's. All classes' queries then have
+the same noise, and real rows place the border.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from fedkd.students.parent.experience import Experience
 from fedkd.students.parent.student import Parent
 from fedkd.students.parent.teacher import Update
 
-MAX_STAND_IN_RATIO = 4.0  # per row of the job. It bounds the time of the server's votes.
+MAX_STAND_IN_RATIO = 4.0  # per row of the job. It bounds the server's time in each round.
 
 
 class StandIns(NamedTuple):

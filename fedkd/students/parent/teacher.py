@@ -44,7 +44,7 @@ MAX_CALIBRATION_RATIO = 8.0
 # prior, since real rows lie closer to the new classes. With all of the correction, they overshoot,
 # unless they were rebuilt.
 PRIOR_CORRECTION = 0.75
-# At a replayed sample, the weight of a job in which such samples have voted. The parent has the
+# At a replayed sample, the weight of a job in which such samples took part. The parent has the
 # rest. Either alone costs accuracy: the job in the old classes, and the parent in the new ones.
 STAND_IN_TRUST = 0.5
 Opinion = Callable[[Inputs], Float64Array]  # the new job's probabilities for any samples
@@ -128,7 +128,7 @@ class Update:
         limit = MAX_CALIBRATION_RATIO if only_calibrates else MAX_FINAL_RATIO
         rows = self._choose_rows(len(probs), limit, only_gone=True)
         ratio = self._ratio(only_gone=True)
-        if ratio > self._round_limit:
+        if ratio > self._round_limit and not len(self.stand_ins):
             # By Bayes's rule, the old classes' odds grow with the rows that the rounds lacked.
             counts, _ = self.job.arrays(self.parent.class_names)
             old = counts[self.parent.classes].sum() / counts.sum()
@@ -156,6 +156,8 @@ class Update:
         queried, replayed = np.split(probs, [len(self.queries)])
         _, effective = self.job.arrays(self.parent.student.class_names)
         trust = replayed[:, old] @ (effective / (1 + effective))
+        if len(self.stand_ins):
+            trust[:] = STAND_IN_TRUST
         new = trust[:, None] * student(replay.samples)
         new[:, old] = 0
         replayed = new + (1 - new.sum(axis=1, keepdims=True)) * replayed

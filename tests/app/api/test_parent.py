@@ -20,7 +20,7 @@ from fedkd.errors import FedkdError
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.run_lookup import completed_seeds
 from fedkd.students.parent.experience import Experience
-from tests.errors import raises
+from tests.errors import codes, raises
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("blank_charts")]
 
@@ -112,6 +112,29 @@ def test_comparison_leaves_out_the_rows_that_the_parent_trained_on(first, second
     assert scores.loc["all sites", "old"].parent > 0.9
     assert scores.loc["all sites", "new"].parent == 0
     assert "north" in repr(second).partition("parent")[2]
+
+
+def test_comparison_includes_the_earlier_test_samples_that_the_new_sites_lack(first, second):
+    def rows(run, *names):
+        files = (file for name in names for file in run.clients.glob(f"*/{name}.jsonl"))
+        return {key for file in files for key in read_keys(file)}
+
+    left = rows(first.seeds[0], "test") - rows(second.seeds[0], "private", "test")
+    scores = second.comparison.loc["earlier sites", "old"]
+    assert scores.num_samples == len(left) > 50 and scores.child > 0.85
+    assert "At the earlier sites" in " ".join(repr(second).split())
+
+
+def test_one_site_with_only_a_new_class_is_no_cause_for_warnings_about_the_old(first, tmp_path):
+    arguments = {"overrides": settings(tmp_path), "progress": False}
+    child = fedkd.fit({"east": table("a", 200, 1)}, "label", parent=first, **arguments)
+    assert min(recalls(child.student, table("abce", 400, 9)).values()) > 0.85
+    assert not {"empty_class", "no_better_than_constant"} & set(codes(child.warnings))
+
+
+def test_class_that_a_new_one_displaces_is_named(first, tmp_path):
+    child = fit(table("c", 1500, 1).assign(label="a"), tmp_path, parent=first)
+    assert "The class 'c' fell" in " ".join(repr(child).split())
 
 
 def test_third_generation_keeps_a_class_that_only_the_first_has_seen(second, tmp_path):
@@ -212,8 +235,9 @@ def test_gained_column_and_category_count_despite_a_heavy_parent(tmp_path, epsil
 def test_private_child_keeps_a_class_that_its_sites_lack(tmp_path):
     private = {"schema": SCHEMA, "algorithm": None}
     parent = fit(table("bce", 1500), tmp_path, epsilon=3, **private)
-    child = fit(table("abe", 900, 1), tmp_path, epsilon=1.3, parent=parent, **private)
+    child = fit(table("abe", 900, 1), tmp_path, epsilon=1.3, parent=parent, algorithm=None)
     assert min(recalls(child.student, table("abce", 400, 9)).values()) > 0.8
+    assert "update_without_dp" in codes(fit(table("ab", 200, 1), tmp_path, parent=parent).warnings)
 
 
 @pytest.mark.parametrize("num_old", [0, 30])
@@ -292,6 +316,8 @@ def test_run_from_its_own_name_continues_each_seed_in_another_directory(tmp_path
         result = CliRunner().invoke(app, ["run", "job.toml", *options], catch_exceptions=False)
         assert result.exit_code == 0, result.output
         generations.append(completed_seeds(tmp_path / "runs/job"))
+    assert CliRunner().invoke(app, ["check", "job.toml", *options]).exit_code == 0
+    assert CliRunner().invoke(app, ["check", "job.toml", "--from", "missing"]).exit_code
     for parent, child in zip(*generations, strict=True):
         assert parent.root != child.root
         weights = "model.safetensors"
