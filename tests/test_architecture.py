@@ -66,6 +66,7 @@ def lint_with_imports(folder: Path, added: dict[str, list[str]]) -> subprocess.C
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_contracts_also_hold_for_modules_that_are_imported_by_name(tmp_path):
     named = {file: list(named_modules(syntax_tree(file))) for file in FILES}
     assert "fedkd.methods.knot" in named["fedkd/methods/__init__.py"]
@@ -90,6 +91,7 @@ def test_import_against_the_order_fails_the_checks(tmp_path, file, module):
     assert module in result.stdout
 
 
+@pytest.mark.slow
 def test_cycle_between_subpackages_fails_the_checks(tmp_path):
     added = {"fedkd/federation/protocol/fields.py": ["fedkd.federation.privacy.accountant"]}
     result = lint_with_imports(tmp_path, added)
@@ -103,6 +105,7 @@ def test_no_two_classes_share_a_name():
     assert not [name for name, count in counts.items() if count > 1]
 
 
+@pytest.mark.slow
 def test_tables_that_the_plan_completes_are_read_from_the_plan():
     """The scenario's own lack the chosen mechanism, statistics and transfer set."""
     pattern = r"scenario\.(privacy|aggregation|data\.transfer|clients\.evaluate_student)\b"
@@ -129,6 +132,7 @@ def test_only_the_tests_of_benchmarks_import_them():
     assert {file.parent for file in files} == {ROOT / "tests" / "benchmarks"}
 
 
+@pytest.mark.slow
 def test_test_modules_are_never_imported():
     violations = {
         f"{file.relative_to(ROOT)} imports {name}"
@@ -199,6 +203,7 @@ def is_scenario_key(key: str) -> bool:
     return any(path[-1] in valid_keys_at(config, path[:-1]) for config, path in candidates)
 
 
+@pytest.mark.slow
 def test_errors_name_only_existing_scenario_keys():
     references = [(file, *found) for file in FILES for found in referenced_keys(syntax_tree(file))]
     assert len(references) > 100

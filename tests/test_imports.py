@@ -51,6 +51,7 @@ def make_rows(kind: str) -> pd.DataFrame:
     return pd.DataFrame(columns | {"label": np.array(["cat", "dog", "fox"])[labels]})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["table", "text"])
 def test_init_and_check_import_no_large_library(tmp_path, kind):
     make_rows(kind).to_csv(tmp_path / "mine.csv", index=False)
@@ -71,6 +72,7 @@ def test_report_and_load_student_import_only_what_they_use(tmp_path, monkeypatch
     assert not loaded & {"clients", "server", "fedkd.algorithms", "fedkd.app.engines"}
 
 
+@pytest.mark.slow
 def test_report_of_any_task_imports_no_large_library(tmp_path):
     folder = write_topic_run(tmp_path / "topics" / "run", seeds=1)
     code = (

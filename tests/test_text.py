@@ -125,6 +125,7 @@ def test_declared_words_are_normalized_and_phrases_refused():
         notes_schema(notes=["chest pain"])
 
 
+@pytest.mark.slow
 def test_onnx_graph_finds_the_words_of_raw_table_cells():
     parts = [
         *" ".join(TOKENS).split(),

@@ -116,6 +116,7 @@ def test_estimated_prior_is_mean_prediction():
         np.testing.assert_allclose(correct_prior(p, strength), known, atol=1e-3)
 
 
+@pytest.mark.slow
 @settings(property_settings, max_examples=15)
 @given(inputs())
 def test_barycenter_matches_pot(case):

@@ -171,6 +171,7 @@ def test_a_client_derives_its_keys_from_its_file_and_validates_on_whole_ones(tmp
     assert read_split_keys(tmp_path / "private.jsonl") == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "samples",
     [

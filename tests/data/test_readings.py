@@ -55,6 +55,7 @@ def test_numbers_at_one_site_join_the_spelled_categories_of_another():
     assert schema["x"].levels == ("01", "ICU")
 
 
+@pytest.mark.slow
 def test_onnx_matches_raw_cells_as_python_does(schema_of):
     from onnxruntime import InferenceSession
 

@@ -146,6 +146,7 @@ def test_clients_accept_no_head_in_a_round(result, tmp_path):
         load_untrusted_weights(template, pack_weights(run.main_student), names)
 
 
+@pytest.mark.slow
 def test_saved_and_personalized_students_need_neither_run_nor_encoder(result, encoder, tmp_path):
     texts = TEST["text"].tolist()
     site = fedkd.personalize(result.student, SITES[0]["text"].tolist(), SITES[0]["label"])

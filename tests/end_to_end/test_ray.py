@@ -97,6 +97,7 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
         assert file.read_bytes() == (actual.root / file.relative_to(expected.root)).read_bytes()
 
 
+@pytest.mark.slow
 def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(
     inline, tmp_path, monkeypatch, no_leaks
 ):

@@ -39,6 +39,7 @@ def fit(sites, folder, changes=None, **options):
     return fedkd.fit(sites, label="label", overrides=overrides, **options)
 
 
+@pytest.mark.slow
 def test_forecast_of_the_noise_matches_the_difference_of_two_releases():
     kind = TableKind(2, schema(200))
     rows = schema_generator(kind.schema, 2).draw(40, seed=0)[0]

@@ -76,6 +76,7 @@ def test_check_names_the_key_of_a_teacher_that_cannot_be_loaded(tmp_path):
         make_plan(scenario(tmp_path, (FOOD, SPORT), "", teacher=teacher))
 
 
+@pytest.mark.slow
 def test_frozen_teacher_reads_up_to_its_own_limit(bert):
     text = "a " * 140 + "b " * 140
     expected = pipeline("text-classification", bert)(text)[0]["score"]

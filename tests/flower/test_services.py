@@ -321,6 +321,7 @@ def test_every_route_requires_its_own_credentials(server, client):
         assert asyncio.run(reachable(peer, headers)) == {"/health", *paths}
 
 
+@pytest.mark.slow
 def test_submitter_gets_the_reason_for_a_failed_connection(server, tmp_path):
     other, *_ = enroll(tmp_path, "")
     valid = vars(JobClient.from_directory(server.folder))

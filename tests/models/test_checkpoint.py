@@ -91,6 +91,7 @@ def test_architecture_is_the_same_with_another_release(kind, folder, tmp_path, m
     assert build("other") != expected
 
 
+@pytest.mark.slow
 def test_student_that_is_saved_in_place_keeps_its_copy_of_the_encoder(folder, tmp_path):
     saved = tmp_path / "student"
     make(EncoderModel(name=str(folder)), TEXTS).save(saved, LABELS)
@@ -107,6 +108,7 @@ def test_student_that_is_saved_in_place_keeps_its_copy_of_the_encoder(folder, tm
         assert actual == pytest.approx(student.predict_proba(TEXTS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["encoder", "transformer"])
 @pytest.mark.parametrize("is_same", [True, False])
 def test_continued_student_has_the_architecture_that_clients_build(kind, is_same, folder, tmp_path):

@@ -109,6 +109,7 @@ def test_saved_model_readme_example_runs(
         assert any(label in printed for label in LABELS)
 
 
+@pytest.mark.slow
 def test_saved_model_files_are_reproducible(model: TrainableModel, tmp_path: Path):
     for name in ("first", "second"):
         trained(model)[0].save(tmp_path / name, LABELS)

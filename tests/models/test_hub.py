@@ -92,6 +92,7 @@ def test_checkpoint_without_modules_downloads_silently(hub, monkeypatch):
     assert not messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["encoder", "topics", "backbone"])
 def test_saved_model_keeps_its_commit_after_a_push(kind, hub, other_bert, tmp_path, monkeypatch):
     if kind == "backbone":
@@ -116,6 +117,7 @@ def test_saved_model_keeps_its_commit_after_a_push(kind, hub, other_bert, tmp_pa
         predict()
 
 
+@pytest.mark.slow
 def test_saved_model_accepts_another_commit_with_the_same_files(
     hub, tiny_bert, tmp_path, monkeypatch
 ):
@@ -131,6 +133,7 @@ def test_saved_model_accepts_another_commit_with_the_same_files(
     assert np.array_equal(predict(), expected)
 
 
+@pytest.mark.slow
 def test_saved_model_completes_its_snapshot_but_refuses_other_weights(hub, other_bert, tmp_path):
     predict = save_model("encoder", tmp_path / "student")
     expected = predict()
@@ -142,6 +145,7 @@ def test_saved_model_completes_its_snapshot_but_refuses_other_weights(hub, other
         predict()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", ["outage", "proxy", "firewall", "no connection"])
 def test_failure_falls_back_to_the_cache(failure, hub, other_bert, tmp_path, monkeypatch):
     cached = locate(NAME)
@@ -186,6 +190,7 @@ def test_name_selects_a_branch_tag_or_commit(ref, hub, other_bert, monkeypatch):
     assert not hub.requests
 
 
+@pytest.mark.slow
 def test_every_kind_of_model_takes_a_revision(hub, other_bert, tmp_path):
     hub.push(other_bert, "encoder")
     make(Transformer(name=other_bert), TEXTS).save(tmp_path / "classifier", LABELS)

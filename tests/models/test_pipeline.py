@@ -47,6 +47,7 @@ def test_fast_loading_starts_no_worker(monkeypatch):
     assert {row[2] for row in prefetch.load_batches(locate, BATCHES)} == {threading.get_native_id()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("daemon", [False, True])
 def test_workers_keep_the_order_and_the_fields_of_errors(daemon, use_workers):
     def load(batch):

@@ -77,6 +77,7 @@ def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_be
         np.testing.assert_allclose(actual, expected, atol=1e-4, err_msg=folder.name)
 
 
+@pytest.mark.slow
 def test_sentence_transformers_config_is_omitted_if_predictions_differ(
     tiny_bert, tmp_path, monkeypatch
 ):

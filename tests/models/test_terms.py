@@ -83,6 +83,7 @@ def test_word_that_exceeds_the_byte_limit_keeps_its_beginning():
     assert kind.encode([word]).nnz == 1
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(0, 4), st.lists(st.text("abc1", min_size=1, max_size=10)))),
     st.integers(2, 3),

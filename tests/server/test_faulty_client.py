@@ -203,12 +203,14 @@ def test_attack_costs_only_the_attackers_contribution(tmp_path, faults):
     assert federation.blamed == {BAD}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", [{}, {(BAD, "upload"): drop}], ids=["seed", "key"])
 def test_share_of_another_secret_stops_the_sum(tmp_path, faults):
     with raises(QuorumError, code="secagg_wrong_share", value=BAD):
         Federation(tmp_path, 4).sum(faults | {(BAD, "shares"): wrong_shares("a")})
 
 
+@pytest.mark.slow
 def test_sum_resumes_without_the_client_that_revealed_a_wrong_share(tmp_path):
     federation = Federation(tmp_path, 4)
     with raises(QuorumError, code="secagg_wrong_share", value="a"):
@@ -224,11 +226,13 @@ def test_nobody_uploads_without_a_spare_client(tmp_path, count, faults):
     assert not federation.charged
 
 
+@pytest.mark.slow
 def test_sum_starts_over_to_regain_a_spare_client(tmp_path):
     faults = {("e", "participants"): drop, (BAD, "upload"): drop}
     assert Federation(tmp_path, 5).sum(faults) == set("acd")
 
 
+@pytest.mark.slow
 def test_client_that_missed_the_upload_stands_in_for_a_silent_survivor(tmp_path):
     federation = Federation(tmp_path, 5)
     silent = {(BAD, "survivors"): drop}

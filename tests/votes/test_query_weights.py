@@ -67,6 +67,7 @@ def test_model_that_ignores_its_input_weights_all_columns_alike():
     assert found == pytest.approx(found[0]) and found[0] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_table", [True, False])
 def test_features_of_the_server_agree_with_the_exact_weights_of_a_client(is_table):
     values = np.random.default_rng(0).normal(size=(600, 2))

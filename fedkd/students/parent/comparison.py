@@ -30,7 +30,7 @@ Records = list[dict[str, Any]]
 
 
 @dataclass(frozen=True)
-class _Predictions:
+class _BothStudents:
     """Both students' probabilities, shape (num_samples, num_classes), and the true classes."""
 
     parent: Parent
@@ -41,7 +41,7 @@ class _Predictions:
     @classmethod
     def of(
         cls, parent: Parent, inputs: Inputs, after: Float64Array, labels: Int64Array
-    ) -> _Predictions:
+    ) -> _BothStudents:
         before = np.zeros_like(after)
         before[:, parent.classes] = parent.predict(inputs)
         return cls(parent, before, after, labels)
@@ -137,7 +137,9 @@ def _compare_on_test_set(
     if not unseen.any():
         return "An earlier student has trained on every test sample, so they cannot be compared."
 
-    both = _Predictions.of(parent, run.public_inputs("test"), after, truth["test"].astype(np.int64))
+    both = _BothStudents.of(
+        parent, run.public_inputs("test"), after, truth["test"].astype(np.int64)
+    )
     records += both.score(ALL_SITES, unseen)
     for index, name in enumerate(run.read_manifest().clients):
         records += both.score(name, unseen & (truth["client"] == index))
@@ -156,7 +158,7 @@ def _compare_at_earlier_sites(parent: Parent, student: Path, records: Records) -
     """Describe the test samples of earlier runs, and add their scores to ``records``."""
     data = Samples.of(**load_dataset(parent.run.parent_test))
     after = predict_proba(load_classifier(student, parent.run.cache.root), data.inputs)
-    both = _Predictions.of(parent, data.inputs, after, data.label)
+    both = _BothStudents.of(parent, data.inputs, after, data.label)
     rows = np.ones(len(data), bool)
     records += both.score(EARLIER_SITES, rows)
     return f"At the earlier sites: {both.describe(rows, data.group)}"

@@ -146,6 +146,7 @@ def empty_call():
     pass
 
 
+@pytest.mark.slow
 def test_context_of_a_finished_call_waits_and_can_be_interrupted():
     with own_process():
         stale = copy_context()

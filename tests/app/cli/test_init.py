@@ -159,6 +159,7 @@ def test_init_rejects_unusable_data_without_writing(tmp_path, text, fields):
     assert [file.name for file in tmp_path.iterdir()] == ["odd.csv"]
 
 
+@pytest.mark.slow
 def test_init_does_not_mistake_long_urls_for_the_text_column(tmp_path):
     rows = [(f"https://shop.example/{'x' * 90}/{n}", *review(n)) for n in range(60)]
     assert (

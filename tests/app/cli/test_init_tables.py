@@ -167,6 +167,7 @@ def test_patient_numbers_and_the_site_column_are_not_inputs(name, capsys):
     assert left_out(capsys) == {name, "center"}
 
 
+@pytest.mark.slow
 def test_column_removed_from_the_schema_gives_one_warning_for_all_sites():
     scenario = init_sites([patients(60, seed) for seed in range(3)])
     DataSchema.read(scenario.data.schema_).select(FEATURES[1:]).write(Path(scenario.data.schema_))

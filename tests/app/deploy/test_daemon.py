@@ -37,6 +37,7 @@ def use_service(monkeypatch):
     return lambda code: monkeypatch.setattr(daemon, "SERVE_COMMAND", (sys.executable, "-Sc", code))
 
 
+@pytest.mark.slow
 def test_down_stops_descendants_and_a_restart_keeps_the_log(tmp_path, use_service):
     use_service(SERVICE.replace("READY", "True"))
     for index in range(2):

@@ -145,6 +145,7 @@ def test_export_lists_every_drafted_column_and_has_no_path(result):
         result.export_job("other", bounded=False)
 
 
+@pytest.mark.slow
 def test_bound_has_no_default_in_an_export_or_a_job(result):
     with raises(ArgumentError, key="bounded", value=True):  # A round may have two of three sites.
         result.export_job("other")

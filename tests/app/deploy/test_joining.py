@@ -182,6 +182,7 @@ def test_site_with_another_revision_neither_joins_nor_approves(student, checkpoi
     assert download(NORTH, run_job(Path.cwd(), job))
 
 
+@pytest.mark.slow
 def test_site_with_other_settings_of_the_checkpoint_does_not_join(checkpoint, cache):
     follow(hub.download_advice(NAME), checkpoint)
     invite(student=TRANSFORMER)

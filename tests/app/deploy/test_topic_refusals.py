@@ -108,6 +108,7 @@ def test_deployed_client_rejects_unapproved_requests_and_pins_one_vocabulary(
             take(client, name)
 
 
+@pytest.mark.slow
 def test_approval_counts_the_queries_of_the_accepted_steps(topic_deployment: Path) -> None:
     client = topic_deployment / "clients" / "client-0"
     job = submit(topic_deployment)

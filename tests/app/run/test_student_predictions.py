@@ -131,6 +131,7 @@ def test_long_text_is_abridged_beside_its_prediction():
     assert len(predict_arguments(STUDENT, ["fine " * 2000])[0]) < 1100
 
 
+@pytest.mark.slow
 def test_onnx_export_replaces_only_an_earlier_export():
     onnx = pytest.importorskip("onnx")
     onnx.save(onnx.helper.make_model(onnx.helper.make_graph([], "own", [], [])), "own.onnx")

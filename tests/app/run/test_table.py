@@ -176,6 +176,7 @@ def test_sweep_over_algorithms_has_the_rows_of_their_list(mixed, tmp_path):
     pd.testing.assert_frame_equal(table[COLUMNS], mixed.table.loc[table.index, COLUMNS])
 
 
+@pytest.mark.slow
 def test_sweep_refuses_a_student_that_no_trial_has(tmp_path):
     with raises(ScenarioError, key="student", code="unused_key"):
         fedkd.sweep(skewed_digits(tmp_path, FD, student=CNN), {"algorithm": [FD, PLUGIN]})

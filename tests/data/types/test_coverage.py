@@ -111,6 +111,7 @@ def test_different_populations_raise_no_alarm(seed, num_sites):
     assert check(sites, pd.concat(sites.values())[::4]) == []
 
 
+@pytest.mark.slow
 def test_tiny_sites_have_other_codes_only_if_chance_cannot_explain_it():
     rng = np.random.default_rng(0)
     counts = rng.integers(17, size=(150, 60)) * (rng.random((150, 60)) < 0.4)

@@ -87,6 +87,7 @@ def test_a_decoder_is_embedded_at_the_token_that_it_classifies(model, has_adapte
     np.testing.assert_allclose(embeddings @ head.T, classifier.logits(TEXTS), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_saved_student_has_embeddings_unless_it_is_linear(tmp_path):
     probs = np.tile(np.eye(2), (30, 1))
     for size in (0, 8):
@@ -117,6 +118,7 @@ def test_fit_teaches_with_a_pretrained_classifier(model):
     assert len(released(result, "subclasses")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "allow", [["defaults", "-pretrained_embeddings"], ["predictions", "embeddings"]]
 )

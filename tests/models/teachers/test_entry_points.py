@@ -139,6 +139,7 @@ def test_distill_matches_the_classes_of_every_kind_of_teacher_by_name(kind):
     np.testing.assert_allclose(soft_labels(teacher, label_map), expected[CLASSES], atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["run", "fit"])
 @pytest.mark.parametrize(
     "kind", [k if k == "directory" else pytest.param(k, marks=pytest.mark.slow) for k in KINDS]
@@ -195,6 +196,7 @@ def test_pipeline_settings_are_found_without_running_the_model():
     assert "get_iterator" not in vars(teacher)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["pipeline", "zero-shot", "zero-shot multi-label"])
 def test_pipeline_with_unknown_internals_is_called_itself(kind, monkeypatch):
     teacher, _, expected = make(kind)

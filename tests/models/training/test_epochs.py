@@ -129,6 +129,7 @@ def test_minimum_of_steps_leaves_short_schedules_of_shallow_and_pretrained_model
     assert tuned.with_default_epochs(1).required_steps(2) == 0
 
 
+@pytest.mark.slow
 def test_exported_job_keeps_the_minimum_of_steps(tmp_path, schedules):
     run_fedmd(tmp_path, "cnn").export_job(tmp_path / "job")
     (file,) = (tmp_path / "job").glob("*.toml")

@@ -92,6 +92,7 @@ def test_deep_network_stays_exact():
     assert not changed_tensors(student, as_inputs(student, images))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["bow", "table"])
 def test_server_measures_updates_from_the_rounded_student_that_it_sends(name, tmp_path):
     model, samples = MODELS[name]

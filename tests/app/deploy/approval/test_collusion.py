@@ -112,6 +112,7 @@ def test_limit_covers_all_jobs_even_if_they_were_approved_together(tmp_path, mon
     assert [*details(lines, "unmasked_epsilon", "epsilon")] == [worst_case(1, 2, num_jobs=2)]
 
 
+@pytest.mark.slow
 def test_check_shows_and_limits_the_epsilon_under_collusion(tmp_path):
     changes = {"privacy": PRIVACY, "clients.count": 10}
     lines = [text for _, text in make_plan(tiny(tmp_path, changes, public=True)).releases]
