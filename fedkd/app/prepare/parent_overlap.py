@@ -94,7 +94,9 @@ def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
     is_seen = read_arrays(run.parent_overlap)["test"].astype(bool) if has_mask else None
     start = 0
     for index in range(len(run.read_manifest().clients)):
-        data = Samples.of(**load_dataset(run.client(index) / "test.jsonl"))
+        if not (file := run.client(index) / "test.jsonl").is_file():
+            continue
+        data = Samples.of(**load_dataset(file))
         rows = np.arange(len(data))
         if is_seen is not None:
             rows = rows[~is_seen[start + rows]]
