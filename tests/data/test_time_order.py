@@ -14,7 +14,7 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.samples import Samples
 from fedkd.data.split.federated_data import split_federation
 from fedkd.data.split.holdout import add_test_splits
-from fedkd.data.split.keys import split_keys
+from fedkd.data.split.keys import derive_keys, split_keys
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.text import Texts
 from fedkd.generators.perturbation import Perturbation
@@ -102,7 +102,9 @@ def test_blocks_end_between_recordings_also_once_the_test_rows_are_gone():
 
 def test_a_stock_phrase_does_not_join_all_blocks():
     texts = ["ok" if row % 5 == 0 else f"message {row}" for row in range(300)]
-    assert len(set(split_keys(Samples.of(texts, LABELS)))) >= 7
+    (keys,) = derive_keys([Samples.of(texts, LABELS)])
+    assert len(set(keys.values)) >= 7
+    assert split_keys(Samples.of(texts, LABELS)) == ()  # The runs may as well be topics to learn.
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -47,12 +47,14 @@ class SplitKeys:
 
 
 def split_keys(samples: Samples) -> tuple[str, ...]:
-    """Return each sample's group if it has one, or else its key. Empty if all are unrelated."""
+    """Return each sample's group, or else its key for validation. Empty if all are unrelated."""
     return samples.group or _cached_keys(samples)
 
 
 def _shared_keys(samples: Samples) -> tuple[str, ...]:
-    (keys,) = derive_keys([samples])
+    # Texts show time order only in runs of labels, as a file that is grouped by topic does too.
+    # Validation on whole topics would stop training before the model had learned any of them.
+    (keys,) = derive_keys([samples], with_blocks=not samples.inputs[:1].as_text())
     return keys.values if keys.num_copies or keys.num_blocks else ()
 
 
@@ -60,12 +62,13 @@ def _shared_keys(samples: Samples) -> tuple[str, ...]:
 _cached_keys = SizedCache(_shared_keys, lambda keys: len(keys) + 100, MAX_CACHED_KEYS, key=digest)
 
 
-def derive_keys(parts: Sequence[Samples]) -> list[SplitKeys]:
+def derive_keys(parts: Sequence[Samples], *, with_blocks: bool = True) -> list[SplitKeys]:
     """Return the keys of several datasets, which are equal for copies in different ones.
 
     Args:
         parts: Labeled samples in their stored order. Each domain of a dataset is a site, which may
             be in time order. If there are groups, they are the keys.
+        with_blocks: Whether to keep neighbors in time together, and not only copies.
     """
     if any(part.group for part in parts):
         return [SplitKeys(part.group or part.record_keys) for part in parts]
@@ -74,7 +77,7 @@ def derive_keys(parts: Sequence[Samples]) -> list[SplitKeys]:
     blocks = np.arange(len(records))
     ends = np.cumsum([len(part) for part in parts])
     num_blocks = [0] * len(parts)
-    for index, part in enumerate(parts):
+    for index, part in enumerate(parts if with_blocks else ()):
         for rows in ordered_sites(part):
             own = cut_blocks(part.inputs[rows], part.label[rows])
             firsts = rows[np.unique(own, return_index=True)[1]]
