@@ -104,7 +104,11 @@ def test_a_stock_phrase_does_not_join_all_blocks():
     texts = ["ok" if row % 5 == 0 else f"message {row}" for row in range(300)]
     (keys,) = derive_keys([Samples.of(texts, LABELS)])
     assert len(set(keys.values)) >= 7
-    assert split_keys(Samples.of(texts, LABELS)) == ()  # The runs may as well be topics to learn.
+
+
+def test_texts_are_validated_on_all_runs_since_those_may_be_topics():
+    samples = Samples.of([f"message {row}" for row in range(300)], LABELS)
+    assert derive_keys([samples])[0].num_blocks and split_keys(samples) == ()
 
 
 @pytest.mark.parametrize("seed", range(4))
