@@ -13,9 +13,6 @@ from benchmarks.evidence import Record, find_result, read_results
 from fedkd.metrics.intervals import confidence_interval
 from fedkd.results.formatting import DASH, format_interval, format_number
 
-# The release of baselines that were stored without one. Measuring again replaces them all.
-UNRECORDED_RELEASE = "0.11.0 or earlier"
-
 
 class RefusedTableError(Exception):
     """The stored records cannot be shown as one table."""
@@ -82,17 +79,11 @@ def caption(records: Sequence[Record], command: str) -> str:
     Raises:
         RefusedTableError: If the records come from several releases.
     """
-    named = [record for record in records if record["release"] != UNRECORDED_RELEASE]
-    releases = sorted({record["release"] for record in named})
+    releases = sorted({record["release"] for record in records})
     if len(releases) > 1:
         raise RefusedTableError(f"It would mix the releases {' and '.join(releases)}.")
-    machines = sorted({record["machine"] or "an unrecorded machine" for record in records})
-    (release,) = releases or [UNRECORDED_RELEASE]
-    text = f"Measured with fedkd {release} on {' and on '.join(machines)}. Command: `{command}`."
-    if older := sorted({r["run"] for r in records if r["release"] != release}):
-        runs = ", ".join(f"`{run}`" for run in older)
-        text += f" Wholly or partly from {UNRECORDED_RELEASE}: {runs}."
-    return f"<sub>{text}</sub>"
+    machines = " and on ".join(sorted({record["machine"] for record in records}))
+    return f"<sub>Measured with fedkd {releases[0]} on {machines}. Command: `{command}`.</sub>"
 
 
 class Row(NamedTuple):

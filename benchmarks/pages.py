@@ -60,8 +60,7 @@ def _speed() -> str:
     for record in records:
         ratios.setdefault(record["tool"], {})[record["job"]] = f"{record['ratio']:.2f}"
     lines = [[tool, *by_job.values()] for tool, by_job in ratios.items()]
-    clock = "Wall" if "wall_seconds" in records[0] else "CPU"
-    table = format_table([f"{clock} time ÷ Flower's", *ratios["Flower"]], lines)
+    table = format_table(["Wall time ÷ Flower's", *ratios["Flower"]], lines)
     return f"{table}\n\n{caption(records, 'python -m benchmarks.speed.peers')}"
 
 

@@ -12,11 +12,9 @@ from benchmarks.evidence import grid, measure_missing, measure_or_exit, provenan
 from benchmarks.experiment import (
     FEDAVG,
     FEDKD,
-    UNRECORDED_RELEASE,
     Experiment,
     Results,
     Row,
-    caption,
     scores_table,
 )
 
@@ -116,15 +114,6 @@ def test_a_failure_does_not_stop_the_other_measurements(calls, tmp_path, monkeyp
     monkeypatch.setattr(command, "EXPERIMENTS", {"broken": broken, **command.EXPERIMENTS})
     assert command.main([]) == 1
     assert "| Both |" in (tmp_path / "page.md").read_text("utf-8")
-
-
-def test_caption_names_the_runs_whose_release_was_not_recorded():
-    records = [
-        {"run": "fedkd", "release": "1.0", "machine": None},
-        {"run": "fedavg", "release": UNRECORDED_RELEASE, "machine": None},
-    ]
-    assert f"{UNRECORDED_RELEASE}: `fedavg`." in caption(records, "command")
-    assert UNRECORDED_RELEASE not in caption(records[:1], "command")
 
 
 def test_a_mean_over_cases_pairs_their_seeds():
