@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -46,7 +47,7 @@ class _BothStudents:
         before[:, parent.classes] = parent.predict(inputs)
         return cls(parent, before, after, labels)
 
-    @property
+    @cached_property
     def hits(self) -> BoolArray:
         """Whether the parent and the child are right, shape (2, num_samples)."""
         return np.asarray(np.stack([self.before, self.after]).argmax(axis=2) == self.labels)
@@ -89,9 +90,8 @@ def compare_with_parent(
     """
     run = parent.run
     is_deployed = run.deployment.is_file()
-    is_known = (
-        is_deployed or run.parent_overlap.is_file()
-    )  # No job trains on the server's test set.
+    # No job trains on the server's test set.
+    is_known = is_deployed or run.parent_overlap.is_file()
     name = read_ancestors(run)[0].job
     sentences = [f"The student continues that of {'job' if is_deployed else 'run'} {name}."]
     records: Records = []
