@@ -70,7 +70,8 @@ def expected(release, part):
 
 def cases(part, section):
     """Return each release and name in a section of the expected values, if the release has it."""
-    return [(r, name) for r in RELEASES for name in expected(r, part).get(section, ())]
+    releases = [release for release in RELEASES if (HERE / release / f"{part}.json").is_file()]
+    return [(r, name) for r in releases for name in expected(r, part).get(section, ())]
 
 
 def read_inputs(folder, kind):

@@ -17,11 +17,12 @@ from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.reviews import configure
 from tests.stored import archives
 from tests.stored.archives import RELEASES, cases, command, expected
+from tests.stored.comparison import assert_contains
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*of texts truncated")
 MODELS = [
     (release, part, name)
-    for part in ("students", "pickles", "runs", "deployments")
+    for part in ("students", "pickles", "runs", "deployments", "updates")
     for release, name in cases(part, "models")
 ]
 
@@ -34,20 +35,6 @@ def assert_predicts(path, root, values):
     for key in {"probabilities", "expected_values"} & set(values):
         np.testing.assert_allclose(actual[key], values[key], atol=1e-4)
     return model
-
-
-def assert_contains(actual, stored):
-    """Compare nested JSON values. Later releases may add keys."""
-    if isinstance(stored, dict):
-        for key, value in stored.items():
-            assert_contains(actual[key], value)
-    elif isinstance(stored, list):
-        for pair in zip(actual, stored, strict=True):
-            assert_contains(*pair)
-    elif isinstance(stored, float):
-        assert actual == pytest.approx(stored, rel=1e-4, abs=1e-6)
-    else:
-        assert actual == stored
 
 
 @pytest.mark.parametrize(("release", "part", "name"), MODELS)

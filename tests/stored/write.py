@@ -28,8 +28,9 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.tree import DecisionTreeClassifier
 
 import fedkd
+from fedkd.app.deploy import scheduler
 from fedkd.app.deploy.students.personalize import save_client_model
-from tests.app.deploy import outages
+from tests.app.deploy import hospitals, outages
 from tests.app.deploy.fetching import download
 from tests.app.deploy.jobs import approve, submit
 from tests.models.tiny_backbone import save_checkpoint
@@ -412,6 +413,54 @@ def write_deployments():
     return list(deployments), {"models": models, "deployments": deployments}
 
 
+def write_deployed_update():
+    """Write a federation whose second job continues the first, with a class that was accepted."""
+    policy = "epsilon = 5\nmax_unmasked_epsilon = 40\n"
+    policy += "allow = ['defaults', 'votes', 'student_evaluation']\n"
+    settings = *outages.SMALL, "privacy.epsilon=1", "algorithm.rounds=2"
+    Path("update").mkdir()
+    root = hospitals.deploy(Path("update").absolute(), policy, size=100, names=("a", "b"))
+    jobs, prepare_job = [], scheduler.prepare_job
+    for changes in ((), ("labels.keep=['ill', 'unsure', 'well']",)):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setitem(outages.JOBS, "update", (policy, *settings, *changes))
+            parent = jobs[-1] if jobs else None
+            patch.setattr(scheduler, "prepare_job", partial(prepare_job, parent=parent))
+            federation = outages.Federation(root, patch, "update", deploy=lambda *_: root)
+            assert federation.work() == "completed"
+            jobs.append(federation.job)
+    root, run = (path.relative_to(Path.cwd()) for path in (root, federation.run.root))
+    machines = [root / "server", *sorted((root / "clients").iterdir())]
+    return str(root), {
+        "run": str(run),
+        "jobs": [job.id for job in jobs],
+        "spending": {str(folder): archives.spending(folder) for folder in machines},
+    }
+
+
+def write_updates():
+    """Write a deployed child, and a simulated one that keeps the test samples of absent sites."""
+    root, deployment = write_deployed_update()
+    options = {"student": MLP, "teachers": MLP, "algorithm": ONE_ROUND}
+    sites = [patients(120, seed) for seed in range(2)]
+    parent = fedkd.fit(sites, "outcome", **options, overrides=QUICK | {"name": "parent"})
+    later = {"east": with_new_class(120, 2), "west": with_new_class(120, 3)}
+    overrides = QUICK | {"name": "child"}
+    child = fedkd.fit(later, "outcome", parent=parent, **options, overrides=overrides)
+    assert child.seeds[0].parent_test.is_file()
+    options = {"student": BOW, "teachers": BOW, "share": "probabilities"}
+    texts, public = [reviews(90, seed) for seed in range(2)], reviews(80, 2).review.tolist()
+    overrides = {"run.baselines": False, "name": "probabilities"}
+    fedkd.fit(texts, public=public, **options, algorithm=ONE_ROUND, overrides=overrides)
+    shutil.rmtree("runs/.cache", ignore_errors=True)
+    kinds = {deployment["run"]: "table", "runs/child": "table", "runs/probabilities": "reviews"}
+    return [root, "runs"], {
+        "models": {folder: record(folder, kind) for folder, kind in kinds.items()},
+        "deployments": {root: deployment},
+        "children": {os.path.relpath(child.seeds[0].root): archives.lineage(child.seeds[0])},
+    }
+
+
 def write_pickles():
     """Pickle the stored students that hold no other library's model, as MLflow would."""
     archives.unpack(fedkd.__version__, "students", Path())
@@ -429,6 +478,7 @@ PARTS = {
     "students": write_students,
     "runs": write_runs,
     "deployments": write_deployments,
+    "updates": write_updates,
     "pickles": write_pickles,
 }
 
