@@ -7,7 +7,7 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Error, Message, RecordDict
-from flwr.server.superlink.linkstate.utils import dict_to_message, message_to_dict
+from flwr.common.serde import message_from_proto, message_to_proto
 
 from fedkd.errors import DeployError
 from fedkd.federation._flower.chunking import MAX_INLINE_BYTES, IncomingMessage, OutgoingMessage
@@ -37,7 +37,7 @@ def test_message_round_trip_preserves_content(size: int, inline: bool) -> None:
     assert received is not None and incoming.is_inline is inline is not bool(outgoing.chunks)
     assert encode_content(received.content) == encode_content(message.content)
     assert received.metadata.message_id == message.metadata.message_id
-    stored = dict_to_message(message_to_dict(received))  # The SuperLink's storage format.
+    stored = message_from_proto(message_to_proto(received))  # as the SuperLink relays it
     assert encode_content(stored.content) == encode_content(message.content)
 
 

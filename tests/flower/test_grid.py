@@ -10,6 +10,7 @@ import pytest
 from flwr.app import Array, ArrayRecord, Message, RecordDict
 from flwr.proto.message_pb2 import PullObjectRequest, PullObjectResponse
 from flwr.proto.runtime_pb2 import (
+    GetNodesResponse,
     PullAppMessagesRequest,
     PullAppMessagesResponse,
     PushAppMessagesRequest,
@@ -55,7 +56,12 @@ def flaky_server() -> SimpleNamespace:
         raise httpx.ReadTimeout("too slow")
 
     return SimpleNamespace(
-        PushMessages=push, PullMessages=pull, PullObject=pull_chunk, PushObject=None
+        PushMessages=push,
+        PullMessages=pull,
+        PullObject=pull_chunk,
+        PushObject=None,
+        ConfirmMessageReceived=lambda request: None,
+        GetNodes=lambda request: GetNodesResponse(),
     )
 
 

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from threading import Event
 from unittest.mock import Mock
 
 import httpx
@@ -20,8 +21,8 @@ from fastapi.routing import iter_route_contexts
 from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.proto.fleet_pb2 import PushMessagesRequest
 from flwr.proto.message_pb2 import Message as ProtoMessage
-from flwr.proto.message_pb2 import Metadata
-from flwr.server.superlink.linkstate import InMemoryLinkState
+from flwr.proto.message_pb2 import Metadata, ObjectTree
+from flwr.superlink.servicer.fleet import fleet_handlers
 
 from fedkd._utils.files import write_text
 from fedkd.app.deploy import enrollment, node
@@ -30,8 +31,8 @@ from fedkd.app.deploy.server import ServerService
 from fedkd.app.deploy.status import JobStatus, read_status
 from fedkd.app.deploy.submit import JobClient
 from fedkd.errors import DeployError, ReleaseError
+from fedkd.federation._flower import executor, superlink
 from fedkd.federation._flower import node as flower_node
-from fedkd.federation._flower import superlink
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation._flower.serde import encode_content
 from fedkd.federation.deployment_settings import (
@@ -116,8 +117,8 @@ def test_request_is_delivered_again_after_a_crash_or_outage(
         wait_for(client.connection.receive)
         if goes_offline:
             client.connection.close()
-            wait_for(lambda: not server.link.state.message_ins_store)
-            client.send_heartbeat()
+            time.sleep(1.5)  # The ServerApp sees it offline.
+            client = restart(client)
         handle_next(client)
     assert encode_content(replies.result()[0].content) == encode_content(content)
 
@@ -136,8 +137,19 @@ def test_only_online_training_may_exceed_the_timeout(server, client, kind, onlin
             time.sleep(2.5)
             handle_next(client)
     assert len(replies.result()) == waits
+    assert not server.link.state.pending_message_ids_by_dst
     server.link.stop_runs()
-    assert not server.link.state.message_ins_store
+    assert not server.link.state.message_store
+
+
+@pytest.mark.slow
+def test_request_that_keeps_crashing_its_client_fails(server, client, monkeypatch):
+    monkeypatch.setattr("fedkd.federation._flower.executor.SERVER_POLL_SECONDS", 1)
+    monkeypatch.setattr(superlink, "MAX_DELIVERIES", 2)
+    with requesting(server, client, request_content({"trains": 1}), "train") as replies:
+        wait_for(client.connection.receive)
+        assert [bool(client.connection.receive()) for _ in range(2)] == [True, False]
+    assert replies.result()[0].error.code == superlink.UNREADABLE
 
 
 @pytest.mark.slow
@@ -265,32 +277,51 @@ def test_server_refuses_oversized_and_incompatible_requests(client):
 
 
 @pytest.mark.slow
-def test_client_can_only_push_replies_under_its_node_id(server, client):
-    sender = client.connection.node
-    with requesting(server, client, SMALL):
+def test_client_can_only_reply_to_the_server_and_to_its_own_requests(server, client):
+    other = node.ClientService(client.folder.with_name("b"))
+    other.send_heartbeat()
+    own, foreign = client.connection.node.node_id, other.connection.node.node_id
+    with requesting(server, client, SMALL) as replies:
         request = wait_for(client.connection.receive)[0].metadata
-        for source, reply_to in ((1, ""), (sender.node_id, ""), (8, request.message_id)):
+        for sender, source, destination, reply_to in (
+            (client, 1, foreign, ""),
+            (client, own, foreign, ""),
+            (client, own, 1, ""),
+            (client, own, foreign, request.message_id),
+            (other, own, 1, request.message_id),
+            (other, foreign, 1, request.message_id),
+        ):
             forged = Metadata(
-                run_id=request.run_id, src_node_id=source, reply_to_message_id=reply_to
+                run_id=request.run_id,
+                src_node_id=source,
+                dst_node_id=destination,
+                reply_to_message_id=reply_to,
+                message_type="query",
             )
-            push = PushMessagesRequest(node=sender, messages_list=[ProtoMessage(metadata=forged)])
+            push = PushMessagesRequest(
+                node=sender.connection.node,
+                messages_list=[ProtoMessage(metadata=forged, content={})],
+                message_object_trees=[ObjectTree()],
+            )
             with pytest.raises(httpx.HTTPStatusError) as refusal:
-                client.connection._client.PushMessages(push)
+                sender.connection._client.PushMessages(push)
             assert refusal.value.response.status_code == 403
         handle_next(client)
+    assert encode_content(replies.result()[0].content) == encode_content(SMALL)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "undo",
-    [
-        (superlink.fleet_handlers, "push_messages", superlink._push_messages),
-        (superlink.RecoveringState, "get_message_ins", InMemoryLinkState.get_message_ins),
-    ],
-)
-def test_self_test_fails_if_a_patch_is_inactive(server, monkeypatch, undo):
-    link = superlink.SuperLink(server.folder)
-    monkeypatch.setattr(*undo)
+@pytest.mark.parametrize("inactive", ["store", "sender check"])
+def test_self_test_fails_if_a_safeguard_is_inactive(server, monkeypatch, inactive):
+    def push_as_anyone(request, state):
+        request.node.node_id = request.messages_list[0].metadata.src_node_id
+        return push_messages(request, state)
+
+    link, push_messages = superlink.SuperLink(server.folder), fleet_handlers.push_messages
+    if inactive == "store":
+        monkeypatch.delattr(superlink.RequestReplyState, "store_message_and_object_tree")
+    else:
+        monkeypatch.setattr(fleet_handlers, "push_messages", push_as_anyone)
     with raises(DeployError, code="self_test_failed"):
         link.self_test()
 
@@ -379,6 +410,13 @@ def restart(client):
     return service
 
 
+def watch_headers(monkeypatch):
+    """Return an event that is set once the ServerApp has pulled the header of a reply."""
+    event, incoming = Event(), executor.IncomingMessage
+    monkeypatch.setattr(executor, "IncomingMessage", lambda *parts: event.set() or incoming(*parts))
+    return event
+
+
 def intercept(monkeypatch, proxy):
     """Pass the clients' requests to ``proxy(request, forward)``."""
     send = httpx.HTTPTransport.handle_request
@@ -396,6 +434,7 @@ def intercept(monkeypatch, proxy):
 @pytest.mark.parametrize("reaches_server", [False, True])
 def test_exchange_survives_a_failure_of_each_request(server, client, monkeypatch, reaches_server):
     seen = set()
+    has_header = watch_headers(monkeypatch)
 
     def fail_once(request, forward):
         key = request.url.path, request.content
@@ -405,8 +444,8 @@ def test_exchange_survives_a_failure_of_each_request(server, client, monkeypatch
         if not reaches_server:
             return httpx.Response(502, html="<h1>Bad Gateway</h1>")
         forward().read()
-        if request.url.path.endswith("push-messages"):  # Let the ServerApp read the header first.
-            wait_for(lambda: not server.link.state.message_ins_store, 10)
+        if request.url.path.endswith("push-messages"):
+            assert has_header.wait(10)
         raise httpx.ReadError("cut")
 
     content = random_content(260_000)  # The server would already have the chunks of an echo.
@@ -458,9 +497,11 @@ def test_client_stops_serving_until_its_reply_can_pass(
 
 @pytest.mark.slow
 def test_upload_that_is_too_slow_for_flower_is_an_outage(server, client, monkeypatch):
+    has_header = watch_headers(monkeypatch)
+
     def stall(request, forward):
         if request.url.path.endswith("push-object") and PROBE_HEADER not in request.headers:
-            wait_for(lambda: not server.link.state.message_ins_store, 10)
+            assert has_header.wait(10)
             for session in list(server.link.state._object_push_sessions.values()):
                 session.expires_at -= timedelta(hours=1)
         return forward()
@@ -483,8 +524,9 @@ def test_upload_that_is_too_slow_for_flower_is_an_outage(server, client, monkeyp
 def test_reply_to_a_stopped_run_does_not_block_the_client(server, client):
     with requesting(server, client, SMALL, timeout=0.5):
         request, _ = wait_for(client.connection.receive)
-    with pytest.raises(httpx.HTTPStatusError):
-        client.connection.send(Message(SMALL, reply_to=request))
+    client.connection.send(Message(SMALL, reply_to=request))
+    assert not server.link.state.pending_message_ids_by_dst
+    assert "arrays" in exchange(server, client, SMALL)
 
 
 @pytest.mark.slow

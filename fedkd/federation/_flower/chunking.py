@@ -38,6 +38,7 @@ from fedkd.federation.network import check_size
 
 MAX_INLINE_BYTES = 1_000_000
 FRAMING_BYTES = 65_536  # Upper bound on Flower's overhead per message.
+UNREADABLE = 3  # The error code of a reply that is malformed, or will never come.
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import math
 import ssl
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,12 +18,13 @@ import httpx
 import tomli_w
 from flwr.app import Error, Message, RecordDict, UserConfig
 from flwr.cli.build import build_fab_from_files
-from flwr.common.constant import SUPERLINK_NODE_ID, ErrorCode, SubStatus
+from flwr.common.constant import SubStatus
 from flwr.common.serde import run_from_proto, user_config_to_proto
 from flwr.proto.control_pb2 import StartRunRequest
 from flwr.proto.fab_pb2 import Fab
 from flwr.proto.message_pb2 import ConfirmMessageReceivedRequest, ObjectTree
 from flwr.proto.message_pb2 import Message as ProtoMessage
+from flwr.proto.recorddict_pb2 import StringList
 from flwr.proto.runtime_pb2 import (
     AcquireTaskRequest,
     PullAppMessagesRequest,
@@ -33,6 +34,7 @@ from flwr.proto.runtime_pb2 import (
 )
 from flwr.supercore.constant import TaskType
 from flwr.supercore.control import ControlHttpClient
+from flwr.supercore.error import FlowerError
 from flwr.supercore.heartbeat import HeartbeatSender, make_task_heartbeat_fn_http
 from flwr.supercore.inflatable.inflatable_protobuf_utils import (
     make_pull_object_fn_protobuf,
@@ -51,20 +53,18 @@ from flwr.superlink.grid import HttpGrid
 
 from fedkd.federation._flower.chunking import (
     FRAMING_BYTES,
-    MAX_INLINE_BYTES,
+    UNREADABLE,
     IncomingMessage,
     OutgoingMessage,
 )
 from fedkd.federation._flower.http_clients import flower_client
 from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, backoff
 from fedkd.federation._flower.process_state import set_identity
-from fedkd.federation._flower.serde import content_bytes
 from fedkd.federation.protocol.fields import TRAINS
 from fedkd.federation.protocol.messages import REPLY_LOST
 
 ReplyLimit = Callable[[RecordDict], float]
 ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
-UNREADABLE = 3  # Flower's error code for an unavailable message.
 SERVER_POLL_SECONDS = 5.0
 
 
@@ -73,7 +73,6 @@ class _Pending:
     request: Message
     since: float  # Start of the timeout.
     reply: IncomingMessage | None = None
-    is_dropped: bool = False  # Flower discards the requests of a node that goes offline.
     offline_since: float = math.inf
 
     @property
@@ -112,7 +111,8 @@ class LongPollingGrid(HttpGrid):
         For a training request, ``timeout`` only limits the time that the client is offline. A
         client that reconnects in time receives its request again. A malformed or incomplete reply
         does not affect the other replies. The wait also ends once all clients that have not replied
-        have been offline for ``max_offline_seconds``.
+        have been offline for ``max_offline_seconds``. A request that is no longer awaited is
+        withdrawn, so that a client which returns later does not spend time or budget on it.
         """
         sent = list(messages)
         start = time.monotonic()
@@ -123,47 +123,55 @@ class LongPollingGrid(HttpGrid):
 
     def _receive(self, sent: Sequence[Message], start: float, timeout: float) -> Iterator[Message]:
         waiting = {message.metadata.message_id: _Pending(message, start) for message in sent}
-        while waiting:
-            self._poll(waiting, timeout)
-            polled = time.monotonic()  # Others may reply in time while the caller handles a reply.
-            for key in list(waiting):
-                pending = waiting[key]
-                reply = self._read(pending.reply, pending.request) if pending.reply else None
-                if reply is not None or polled - pending.since > timeout:
-                    del waiting[key]
-                if reply is not None:
-                    yield reply
-            if all(polled - p.offline_since > self.max_offline_seconds for p in waiting.values()):
-                return
-            if any(pending.reply or pending.is_dropped for pending in waiting.values()):
-                backoff(start)
+        try:
+            while waiting:
+                self._poll(waiting, timeout)
+                polled = time.monotonic()  # Others may reply while the caller handles a reply.
+                for key, pending in list(waiting.items()):
+                    reply = self._read(pending, polled - start)
+                    if reply is not None or polled - pending.since > timeout:
+                        self._discard(waiting.pop(key))
+                    if reply is not None:
+                        yield reply
+                offline_seconds = (polled - pending.offline_since for pending in waiting.values())
+                if all(seconds > self.max_offline_seconds for seconds in offline_seconds):
+                    return
+                if any(pending.reply for pending in waiting.values()):
+                    backoff(start)
+        finally:
+            for pending in waiting.values():
+                self._discard(pending)
 
     def _poll(self, waiting: dict[str, _Pending], timeout: float) -> None:
-        """Look for replies, then follow up on the requests of clients that are online."""
-        expected = {key for key, p in waiting.items() if not (p.reply or p.is_dropped)}
+        """Look for replies, then note which of the other clients are online."""
+        expected = {key for key, pending in waiting.items() if not pending.reply}
         can_block = len(expected) == len(waiting)
         self._long_poll.seconds = max(1, min(timeout, SERVER_POLL_SECONDS)) if can_block else 0
         for header, tree in self._pull(expected):
             pending = waiting[header.metadata.reply_to_message_id]
-            is_from_superlink = header.metadata.src_node_id == SUPERLINK_NODE_ID
-            if is_from_superlink and header.error.code == ErrorCode.NODE_UNAVAILABLE:
-                pending.is_dropped = True
-            else:
-                limit = self._reply_limit(pending.request.content) + FRAMING_BYTES
-                pending.reply = IncomingMessage(header, tree, limit)
-                pending.offline_since = math.inf
-        watched = [p for p in waiting.values() if p.is_dropped or (p.is_training and not p.reply)]
-        online = set(self.get_node_ids()) if watched else set()
-        for pending in watched:
+            limit = self._reply_limit(pending.request.content) + FRAMING_BYTES
+            pending.reply = IncomingMessage(header, tree, limit)
+            pending.offline_since = math.inf
+        unanswered = [pending for pending in waiting.values() if not pending.reply]
+        online = set(self.get_node_ids()) if unanswered else set()
+        for pending in unanswered:
             if pending.request.metadata.dst_node_id not in online:
                 pending.offline_since = min(pending.offline_since, time.monotonic())
                 continue
             pending.offline_since = math.inf
-            if pending.is_dropped:
-                self._send([pending.request])
-                pending.is_dropped = False
             if pending.is_training:
                 pending.since = time.monotonic()
+
+    def _discard(self, pending: _Pending) -> None:
+        """Remove a reply from the SuperLink, or else its request. The reply has removed that."""
+        message = pending.reply.header if pending.reply else pending.request
+        request = ConfirmMessageReceivedRequest(
+            node=self.node,
+            run_id=pending.request.metadata.run_id,
+            message_object_id=message.metadata.message_id,
+        )
+        with suppress(httpx.HTTPError, FlowerError):  # The end of the run also removes it.
+            self._runtime_client.ConfirmMessageReceived(request)
 
     def _send(self, messages: Sequence[Message]) -> None:
         client = self._runtime_client
@@ -181,16 +189,21 @@ class LongPollingGrid(HttpGrid):
     def _pull(self, pending: Collection[str]) -> Iterable[tuple[ProtoMessage, ObjectTree]]:
         if not pending:
             return ()
-        request = PullAppMessagesRequest(message_ids=sorted(pending))
+        request = PullAppMessagesRequest(reply_to_message_ids=StringList(vals=sorted(pending)))
         try:
             response = self._runtime_client.PullMessages(request)
-        except httpx.HTTPStatusError:  # The SuperLink is busy; the caller retries.
+        except httpx.HTTPStatusError, FlowerError:  # The SuperLink is busy; the caller retries.
             time.sleep(MAX_BACKOFF)
             return ()
         return zip(response.messages_list, response.message_object_trees, strict=True)
 
-    def _read(self, incoming: IncomingMessage, request: Message) -> Message | None:
-        """Return the reply, an error message if it is invalid, or None if it is incomplete."""
+    def _read(self, pending: _Pending, seconds: float) -> Message | None:
+        """Return the reply, an error if it is invalid or overdue, or None if it is incomplete."""
+        incoming, request = pending.reply, pending.request
+        if incoming is None:
+            if seconds > request.metadata.ttl:
+                return Message(Error(UNREADABLE, "the request expired"), reply_to=request)
+            return None
         client = self._runtime_client
         run = request.metadata.run_id
         try:
@@ -199,17 +212,6 @@ class LongPollingGrid(HttpGrid):
                 return None
             if reply.metadata.reply_to_message_id != request.metadata.message_id:
                 raise ValueError("The reply belongs to a different request.")
-            # The request's chunks were kept until now, in case it had to be delivered again.
-            chunked = []
-            if content_bytes(request.content) > MAX_INLINE_BYTES:
-                chunked.append(request)
-            if not incoming.is_inline:
-                chunked.append(reply)
-            for message in chunked:
-                key = message.metadata.message_id
-                client.ConfirmMessageReceived(
-                    ConfirmMessageReceivedRequest(node=self.node, run_id=run, message_object_id=key)
-                )
         except ObjectPullError:
             return Message(Error(REPLY_LOST, "the upload of the reply stalled"), reply_to=request)
         except Exception as error:

@@ -25,7 +25,7 @@ def flower_client(
     """
     client = kind.__new__(kind)
     client._base_url = str(http.base_url).rstrip("/")
-    client._interceptors = interceptors
+    client._interceptors = (*kind._default_interceptors, *interceptors)
     client._retry_invoker = retry_invoker
     client._client = http
     return client

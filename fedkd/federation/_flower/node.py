@@ -158,7 +158,7 @@ class ClientConnection:
 
         Raises:
             UploadError: If it does not reach the server, although heartbeats do.
-            httpx.HTTPStatusError: If the server itself declines it, as when the run has stopped.
+            httpx.HTTPStatusError: If the server itself declines it, as when the run stops midway.
         """
         outgoing = OutgoingMessage.from_message(reply)
         request = PushMessagesRequest(
@@ -187,7 +187,7 @@ class ClientConnection:
         start = time.monotonic()
         try:
             self._probe(upload.path, b64decode(upload.body))
-        except (DeployError, httpx.TransportError):
+        except DeployError, httpx.TransportError:
             return False
         return time.monotonic() - start < MAX_UPLOAD_SECONDS
 

@@ -1,4 +1,4 @@
-"""Flower's SuperLink, with two patches and a self-test that proves them active.
+"""Flower's SuperLink, with a stricter message store and a self-test that proves it active.
 
 Its state is kept in memory. Everything durable is in fedkd's roster, jobs and run directories.
 """
@@ -12,17 +12,20 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from threading import RLock
 from typing import Any
 from unittest.mock import patch
 
 import httpx
 from fastapi import HTTPException
-from flwr.app import Message
+from flwr.app import Error, Message
 from flwr.common import constant
+from flwr.common.serde import message_to_proto
 from flwr.proto import fleet_pb2 as fleet
 from flwr.proto.message_pb2 import Message as ProtoMessage
-from flwr.proto.message_pb2 import ObjectTree
+from flwr.proto.message_pb2 import Metadata, ObjectTree
 from flwr.proto.node_pb2 import Node
+from flwr.proto.recorddict_pb2 import RecordDict
 from flwr.server.superlink.linkstate import InMemoryLinkState, LinkState
 from flwr.supercore.constant import (
     FLEET_HTTP_PUBLIC_KEY_HEADER,
@@ -33,12 +36,16 @@ from flwr.supercore.primitives import asymmetric
 from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 from flwr.superlink.cli.flower_superlink import SuperLinkLifespan, _parse_superlink_lifespan_config
 from flwr.superlink.main import create_app
-from flwr.superlink.servicer.fleet import fleet_handlers
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
 from fedkd.errors import DeployError
-from fedkd.federation._flower.chunking import FRAMING_BYTES, MAX_INLINE_BYTES
+from fedkd.federation._flower.chunking import (
+    FRAMING_BYTES,
+    MAX_INLINE_BYTES,
+    UNREADABLE,
+    OutgoingMessage,
+)
 from fedkd.federation._flower.http_clients import flower_client
 from fedkd.federation.network import WRONG_CLOCK
 
@@ -48,49 +55,63 @@ NODE_KEY = FLEET_HTTP_PUBLIC_KEY_HEADER
 RUN_TOKEN = TASK_TOKEN_HEADER
 MAX_DELIVERIES = 10
 OFFLINE_SECONDS = 20
-_ONLY_REPLIES = "A node may only send replies under its own node ID."
-_push_messages = fleet_handlers.push_messages
+_ONLY_REPLIES = "A node may only reply to the requests that the server has sent to it."
 
 
-def push_replies(
-    request: fleet.PushMessagesRequest, state: LinkState
-) -> fleet.PushMessagesResponse:
-    """Accept only a node's own replies. Flower would let it send requests as the server."""
-    for message in request.messages_list:
-        is_sender = message.metadata.src_node_id == request.node.node_id
-        if not is_sender or not message.metadata.reply_to_message_id:
-            raise HTTPException(403, _ONLY_REPLIES)
-        if message.ByteSize() > MAX_INLINE_BYTES + FRAMING_BYTES:  # Replies are pulled in bulk.
-            raise HTTPException(403, "Large replies must be sent in chunks.")
-    return _push_messages(request=request, state=state)
+class RequestReplyState(InMemoryLinkState):
+    """Flower's node and message store, restricted to the server's requests and one reply to each.
 
+    Flower would let a node write to other nodes, and answer their requests. It delivers a message
+    until that is acknowledged. Here, the reply acknowledges a request, so a client that crashes
+    before it replies receives the request again.
 
-class RecoveringState(InMemoryLinkState):
-    """Flower's node and message store, changed to survive client crashes and lost responses."""
+    Attributes:
+        deliveries: How often each unanswered request has been delivered, by its ID.
+    """
 
     def __init__(self, state: LinkState) -> None:
         super().__init__(state.federation_manager, state.object_store)
-        self.deliveries: dict[int, Counter[str]] = {}
-        self._latest_replies: dict[int, ObjectTree] = {}  # by node
+        self.deliveries: Counter[str] = Counter()
+        self._reply_lock = RLock()
 
     def store_message_and_object_tree(
         self, message: Message, object_tree: ObjectTree, session_id: str
     ) -> tuple[bool, list[str]]:
         """Store a message, and return whether it was accepted and which chunks are missing.
 
-        A client sends a reply's header again if the response was lost. If the ServerApp has read
-        the header by then, Flower would decline it, and then wait in vain for the chunks.
+        A reply is ignored if its request was answered or withdrawn. The same reply may come again,
+        since a client repeats it if the response was lost.
+
+        Raises:
+            HTTPException: If a node sends anything but a reply to one of its own requests.
         """
-        node = message.metadata.src_node_id
-        with self.lock:
+        metadata = message.metadata
+        if metadata.src_node_id == constant.SUPERLINK_NODE_ID:
+            return super().store_message_and_object_tree(message, object_tree, session_id)
+        self._check_reply(message)
+        request_id = metadata.reply_to_message_id
+        with self._reply_lock:
+            request = self.message_store.get(request_id)
+            is_awaited = request is not None and request.message is not None
+            if not is_awaited and metadata.message_id not in self.message_store:
+                return False, []
             stored, missing = super().store_message_and_object_tree(
                 message, object_tree, session_id
             )
-            if stored and message.metadata.reply_to_message_id:
-                self._latest_replies[node] = object_tree
-            elif object_tree.children and self._latest_replies.get(node) == object_tree:
-                return True, self.preregister_object_tree(object_tree, session_id)
+            if stored:
+                self.acknowledge_messages([request_id])
             return stored, missing
+
+    def _check_reply(self, reply: Message) -> None:
+        metadata = reply.metadata
+        request = self.message_store.get(metadata.reply_to_message_id)
+        is_to_server = metadata.dst_node_id == constant.SUPERLINK_NODE_ID
+        is_foreign = request is not None and request.metadata.dst_node_id != metadata.src_node_id
+        if is_foreign or not (is_to_server and metadata.reply_to_message_id):
+            raise HTTPException(403, _ONLY_REPLIES)
+        # The server pulls many replies in one response.
+        if message_to_proto(reply).ByteSize() > MAX_INLINE_BYTES + FRAMING_BYTES:
+            raise HTTPException(403, "Large replies must be sent in chunks.")
 
     def store_object(
         self, run_id: int, session_id: str, object_id: str, object_content: bytes
@@ -106,21 +127,31 @@ class RecoveringState(InMemoryLinkState):
         is_new = super().store_object(run_id, session_id, object_id, object_content)
         return is_new or self.object_store.get(object_id) == object_content
 
-    def get_message_ins(self, node_id: int, limit: int | None, **options: Any) -> list[Message]:
-        """Deliver a pending request again: a client only pulls while it is idle."""
-        with self.lock:
-            counts = self.deliveries.setdefault(node_id, Counter())
-            for key in list(counts):
-                message = self.message_ins_store.get(key)
-                if message is None or key in self.message_ins_id_to_message_res_id:
-                    del counts[key]
-                elif counts[key] < MAX_DELIVERIES:
-                    message.metadata.delivered_at = ""
-                else:
-                    self.delete_messages({key})
-            messages = super().get_message_ins(node_id, limit, **options)
-            counts.update(message.metadata.message_id for message in messages)
+    def get_messages(self, *, dst_node_id: int, **filters: Any) -> list[Message]:
+        """Return the pending messages, and fail a request that keeps crashing its client."""
+        messages = super().get_messages(dst_node_id=dst_node_id, **filters)
+        if dst_node_id == constant.SUPERLINK_NODE_ID:
             return messages
+        self.deliveries.update(message.metadata.message_id for message in messages)
+        deliverable = []
+        for message in messages:
+            if self.deliveries[message.metadata.message_id] <= MAX_DELIVERIES:
+                deliverable.append(message)
+                continue
+            failure = Message(Error(UNREADABLE, "the client never replied"), reply_to=message)
+            tree = OutgoingMessage.from_message(failure).tree
+            session = self.start_session(message.metadata.run_id)
+            self.store_message_and_object_tree(failure, tree, session)
+        return deliverable
+
+    def cleanup_run(self, run_id: int) -> None:
+        """Discard a run's messages, including the metadata that Flower would keep forever."""
+        super().cleanup_run(run_id)
+        with self._reply_lock, self.lock_message_store:
+            for key, record in list(self.message_store.items()):
+                if record.metadata.run_id == run_id and record.message is None:
+                    del self.message_store[key]
+                    del self.deliveries[key]
 
 
 class SuperLink:
@@ -137,9 +168,8 @@ class SuperLink:
         ]
         with patch("sys.argv", options):
             self.app = create_app(_parse_superlink_lifespan_config(), SuperLinkLifespan)
-        fleet_handlers.push_messages = push_replies
         factory = self.app.state.linkstate_factory
-        self.state = factory.state_instance = RecoveringState(factory.state())
+        self.state = factory.state_instance = RequestReplyState(factory.state())
         self._nodes: dict[bytes, int] = {}
 
     def set_keys(self, keys: Collection[bytes]) -> dict[bytes, int]:
@@ -168,22 +198,32 @@ class SuperLink:
         return {node.node_id for node in self.state.get_node_info(statuses=["online"])}
 
     def self_test(self) -> None:
-        """Exercise each patch through Flower's routes; raise :class:`DeployError` if one fails."""
+        """Forge requests through Flower's routes; raise :class:`DeployError` unless they fail.
+
+        One has the node's own ID, which our store refuses. The other has the server's, which the
+        store trusts, and which Flower must therefore refuse.
+        """
         private, public = asymmetric.generate_key_pairs()
         key = asymmetric.public_key_to_bytes(public)
         node = Node(node_id=self.set_keys([key])[key])
-        passed = False
+        senders = node.node_id, constant.SUPERLINK_NODE_ID
+        refused = []
         signer = NodeAuthHttpInterceptor(private, public)
         http = httpx.Client(base_url="https://localhost", trust_env=False)
         with flower_client(FleetHttpClient, http, signer, self) as client:
-            try:
-                client.PullMessages(fleet.PullMessagesRequest(node=node))
-                forged = fleet.PushMessagesRequest(node=node, messages_list=[ProtoMessage()])
-                client.PushMessages(forged)
-            except httpx.HTTPStatusError as error:
-                passed = _ONLY_REPLIES in error.response.text
+            for sender in senders:
+                metadata = Metadata(src_node_id=sender, message_type="query")
+                forged = ProtoMessage(metadata=metadata, content=RecordDict())
+                request = fleet.PushMessagesRequest(
+                    node=node, messages_list=[forged], message_object_trees=[ObjectTree()]
+                )
+                try:
+                    client.PushMessages(request)
+                except httpx.HTTPStatusError as error:
+                    if error.response.status_code == httpx.codes.FORBIDDEN:
+                        refused.append(error.response.text)
         self.set_keys([])
-        if not passed or node.node_id not in self.state.deliveries:
+        if len(refused) < len(senders) or _ONLY_REPLIES not in refused[0]:
             message = "fedkd's patches have no effect on the installed Flower, so it is unsafe."
             hint = "Install the Flower version listed in image/constraints.txt."
             raise DeployError(message, code="self_test_failed", hint=hint)
