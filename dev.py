@@ -108,7 +108,7 @@ def output_of(*command: str | Path) -> str:
     """Return what a command prints, or an empty string if it is missing or fails."""
     try:
         return subprocess.check_output(command, text=True, stderr=DEVNULL).strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

@@ -4,8 +4,6 @@ It resumes after an interruption, and several processes can share the work.
 ``benchmarks/README.md`` lists the datasets.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

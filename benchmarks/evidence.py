@@ -1,7 +1,5 @@
 """Store each result with its release and machine, and resume interrupted measurements."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

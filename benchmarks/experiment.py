@@ -1,7 +1,5 @@
 """An experiment: the records that it needs, how to measure one, and the tables that show them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

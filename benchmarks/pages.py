@@ -1,7 +1,5 @@
 """Fill each ``<!-- results:NAME -->`` in the pages with its table and the table's origin."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -8,8 +8,6 @@ An *origin* is the ID of one training or one draw of noise. The ledger stores it
 that a retry or a later job that reuses the same noise is not charged again.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from dataclasses import dataclass, replace

@@ -9,8 +9,6 @@ Do not add a message type for a new algorithm. Declare its steps in an
 :class:`~fedkd.federation.algorithm.Algorithm`, and ``send`` and ``step`` will serve them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace

@@ -9,8 +9,6 @@ depended on the values would reveal something about the private data without noi
 entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from flwr.app import RecordDict

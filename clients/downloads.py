@@ -4,8 +4,6 @@ Only the first valid value is kept, and sending it again succeeds. Any other val
 the server could probe the private data with more inputs than the job allows.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

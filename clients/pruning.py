@@ -13,8 +13,6 @@ directory can ask for them again. Deleting is idempotent, so the next request co
 crash has interrupted.
 """
 
-from __future__ import annotations
-
 import shutil
 
 from fedkd._utils.files import clear_directory, read_json_or_none, write_json

@@ -6,8 +6,6 @@ fitted to the clients' summed statistics, from which each client draws the same 
 run's seed. The job's *template* fixes their input type and schema beforehand.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 

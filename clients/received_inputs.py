@@ -5,8 +5,6 @@ name, round and shapes. A value is checked against its slot, and pinned on arriv
 refuses a second value, so the server cannot rerun a step with other inputs to learn more.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from pathlib import Path
 

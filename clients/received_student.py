@@ -6,8 +6,6 @@ into it. It accepts one final student per job and seed, because each further one
 test set. The metrics leave only as an additive statistic (:mod:`clients.student_evaluation`).
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext

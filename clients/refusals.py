@@ -9,8 +9,6 @@ and replies with a fixed message. After 100 such errors, it stops until its oper
 All failures of one step count as one, because its inputs cannot change between retries.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections import Counter

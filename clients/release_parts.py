@@ -4,8 +4,6 @@ The server requests outputs with one row per query in *chunks*, ranges of rows t
 message. The range is untrusted, so it must lie within the rows that the schedule gives the step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -9,8 +9,6 @@ A step with ``ClippedSums`` gets one record at a time instead of the site. Clipp
 result bounds the sensitivity for DP.
 """
 
-from __future__ import annotations
-
 import secrets
 import traceback
 from collections.abc import Callable

@@ -10,8 +10,6 @@ start again after an interruption. One record names the latest step. Finding the
 takes the same time in every round, however long the schedule is.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from dataclasses import asdict, dataclass

@@ -10,8 +10,6 @@ share for later rounds (:mod:`fedkd.federation.privacy.budget_split`). If they g
 client refuses those rounds, so that the shares sum to at most 1.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path

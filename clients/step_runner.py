@@ -13,8 +13,6 @@ Sums get their DP noise in :mod:`clients.sums`, and masks come from
 :mod:`clients.secure_aggregation`. The release then returns to the gate.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 

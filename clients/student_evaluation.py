@@ -4,8 +4,6 @@
 "evaluation" statistic, which sums metrics over these stored predictions and runs no model.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array

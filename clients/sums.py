@@ -10,8 +10,6 @@ amounts:
   in which the honest clients' shares add up to the required noise (distributed DP).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from functools import partial

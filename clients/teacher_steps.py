@@ -6,8 +6,6 @@ post-processing. Noise on predictions, as with PATE, is added afterward by
 :meth:`clients.gate.Gate.apply_mechanism`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace

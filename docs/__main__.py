@@ -1,7 +1,5 @@
 """Regenerate the reference pages and the editor schema with ``python -m docs``."""
 
-from __future__ import annotations
-
 from docs import api, commands, compatibility, editor_schema, errors, routes, scenario
 
 GENERATORS = (api, commands, compatibility, editor_schema, errors, routes, scenario)

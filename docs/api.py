@@ -1,7 +1,5 @@
 """Generate the API reference, ``docs/api.md``, from the public docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """MkDocs hook that adds ``CHANGELOG.md`` to the site."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generate the CLI reference, ``docs/commands.md``, from the Typer app."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

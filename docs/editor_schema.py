@@ -3,8 +3,6 @@
 The package ships the result, since building it imports every model, and PyTorch with them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """MkDocs hook that converts LaTeX to MathML, which browsers render without scripts or downloads."""
 
-from __future__ import annotations
-
 import re
 from html import unescape
 

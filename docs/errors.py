@@ -3,8 +3,6 @@
 That page is the only snapshot of error wording. Other generated pages must not quote errors.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Generate the table of default routes in ``concepts.md`` from the plans of example scenarios."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import product

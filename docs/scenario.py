@@ -1,7 +1,5 @@
 """Generate the configuration reference, ``docs/scenario.md``, from the config classes."""
 
-from __future__ import annotations
-
 import json
 import types
 from collections import Counter, defaultdict

@@ -6,8 +6,6 @@ linked file, and points the link at the definition's line. The build fails if th
 A link with any other text leads to the top of its file.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -10,8 +10,6 @@ Use them in a scenario with ::
 or in Python with ``fedkd.distill(..., method="dkd", plugins=["extra_methods.py"])``.
 """
 
-from __future__ import annotations
-
 from math import log
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Callbacks that follow a run's rounds, and the record that they receive."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Sequence

@@ -1,9 +1,7 @@
 """Base classes, constrained types and per-client overrides for configuration tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Self, get_args
 
 from pydantic import (
     BaseModel,
@@ -20,7 +18,6 @@ from fedkd.errors import ScenarioError, closest
 PositiveInt = Annotated[int, Field(ge=1)]
 PositiveFloat = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(gt=0, lt=1)]
-OverrideT = TypeVar("OverrideT", bound=BaseModel)
 ClientKeys = tuple[StrictInt | str, ...]  # client indices or names
 
 
@@ -82,7 +79,7 @@ class OverrideConfig(BaseModel):
         return index in self.clients or name in self.clients
 
 
-def unset_by_default(override: type[OverrideT]) -> type[OverrideT]:
+def unset_by_default[OverrideT: BaseModel](override: type[OverrideT]) -> type[OverrideT]:
     """Let the keys that an override class shares with its table be None, and default to that."""
     fields = override.model_fields
     for name, shared in fields.items():

@@ -1,7 +1,5 @@
 """The contract test of a federated algorithm, for the test suites of plugins."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Collection, Mapping

@@ -5,8 +5,6 @@ soft labels or predictions to ``federation.students``. Those are stored in the f
 predictions, so that distillation methods read them in the same way.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 

@@ -8,8 +8,6 @@ job queue starts a *finishing* attempt, in which the run ends with its result so
 :mod:`server.samples` replaces the absent clients of a sampled round.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field

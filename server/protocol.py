@@ -5,13 +5,10 @@ other functions split large values and releases into *chunks* that fit in one me
 :mod:`server.steps` builds on them, and :mod:`server.requests` sends each message.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from flwr.app import RecordDict
 
@@ -27,8 +24,6 @@ from fedkd.federation.run_directory import RunDirectory
 
 from .release_store import ReleaseStore
 from .requests import Request, RequestDispatcher, require_quorum, wait_for_nodes
-
-Parsed = TypeVar("Parsed")
 
 
 def discover_clients(
@@ -206,7 +201,7 @@ def collect_whole(
     return [request.client for request in requests if store.received_chunks(request.client)]
 
 
-def collect_replies(
+def collect_replies[Parsed](
     dispatcher: RequestDispatcher,
     requests: Sequence[Request],
     parse: Callable[[RecordDict], Parsed],

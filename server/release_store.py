@@ -5,8 +5,6 @@ A client's outputs for a public dataset may not fit in one message, so the serve
 and saves it. It also knows which chunks are missing, so that a resumed run asks only for those.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ signature of its ledger entry. The caller's ``accept`` function then checks the 
 accepted reply is recorded in the server's *ledger*, the log of what the clients have released.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time
@@ -410,7 +408,7 @@ class RequestDispatcher:
                 return self._accept(request, reply.content, accept)
         except ReleaseError as error:
             return replace(Failure.from_error(error), reason=f"rejected: {error}")
-        except (LedgerError, OSError):
+        except LedgerError, OSError:
             raise
         except Exception as error:
             with (self.folder.root / "errors.log").open("a", encoding="utf-8") as log:

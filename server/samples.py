@@ -7,8 +7,6 @@ The journal stores who counted as absent for each sample, so that a resumed run 
 clients. A sample is *open* until they have finished a step, and may be drawn again until then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ This is the counterpart of :mod:`server.classifier_server`. The algorithm's serv
 its models, which are saved as the run's students and scored on the server's documents.
 """
 
-from __future__ import annotations
-
 from fedkd.errors import ScenarioError
 from fedkd.models.determinism import single_thread
 from fedkd.models.training.checkpoints import checkpointing

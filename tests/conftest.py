@@ -1,7 +1,5 @@
 """Test environment and shared fixtures."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

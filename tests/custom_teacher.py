@@ -1,7 +1,5 @@
 """A user-defined teacher function for ``model = "callable"``."""
 
-from __future__ import annotations
-
 MOODS = ("joy", "excitement", "anger", "fear", "sadness", "boredom", "calm")
 
 

@@ -1,7 +1,5 @@
 """Assertions on the fields of errors, refusals and warnings, independent of their wording."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import chdir, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A minimal Hugging Face Hub on the loopback interface, which serves one model and can fail."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator

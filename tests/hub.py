@@ -1,7 +1,5 @@
 """Download helpers for tests that need a real model from the Hugging Face Hub."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import huggingface_hub.constants

@@ -1,7 +1,5 @@
 """The manual's pages and their code blocks, so that tests can execute them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

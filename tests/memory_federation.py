@@ -14,8 +14,6 @@ provides their predictions. ``ClippedSums``, statistics, consensus rounds and to
 implemented. ``tests/algorithms/test_memory_federation.py`` compares the results with the runtime's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Reference implementations for testing optimal transport and aggregation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Synthetic clinical tables with the traits of real ones."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

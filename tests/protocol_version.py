@@ -1,7 +1,5 @@
 """Run the same code under another protocol version, as before an upgrade or a rollback."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ Whole runs take most of the time of the fast tests. In the core, each fast test 
 therefore marked ``whole_run``, and the quick tests leave it out unless ``SMALL_RUNS`` names it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

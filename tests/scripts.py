@@ -1,7 +1,5 @@
 """Random texts, and words in a script without spaces."""
 
-from __future__ import annotations
-
 import numpy as np
 
 FOOD, SPORT = ("ข้าว", "ขนม", "อร่อย", "น้ำ"), ("กีฬา", "ฟุตบอล", "ชนะ", "ประตู")

@@ -1,7 +1,5 @@
 """Execution of a tutorial's shell script, with its ``fedkd`` commands served by this process."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Extraction of code examples from docstrings, so that tests can execute them."""
 
-from __future__ import annotations
-
 from textwrap import dedent
 from types import ModuleType
 

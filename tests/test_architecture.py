@@ -1,7 +1,5 @@
 """Static checks of the source: layering, import cycles and the keys named in errors."""
 
-from __future__ import annotations
-
 import ast
 import re
 import shutil

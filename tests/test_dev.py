@@ -1,7 +1,5 @@
 """The installation steps of ``dev.py``, with pip replaced by a recorder."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 

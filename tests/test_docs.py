@@ -1,7 +1,5 @@
 """Check the documentation's examples, links and generated pages."""
 
-from __future__ import annotations
-
 import cProfile
 import doctest
 import os

@@ -1,7 +1,5 @@
 """Structured errors: rendering, rescoping, pickling and translation from pydantic."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """Commands that train nothing start quickly, because they leave the large libraries alone."""
 
-from __future__ import annotations
-
 import gc
 import json
 import os

@@ -1,7 +1,5 @@
 """The selection of the quick tests, and the guard that keeps whole runs out of them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

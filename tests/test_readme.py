@@ -1,7 +1,5 @@
 """Run the README's examples, and the guides' fine-tuning example and one-file algorithm."""
 
-from __future__ import annotations
-
 import platform
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of tokenization in many scripts, and of everything that depends on it."""
 
-from __future__ import annotations
-
 import unicodedata
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A tiny randomly initialized BERT for offline tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Messages as their receiver reads them. A search for secrets finds nothing in compressed bytes."""
 
-from __future__ import annotations
-
 from flwr.app import RecordDict
 
 from fedkd.federation._flower.serde import decode_content, encode_content

@@ -18,9 +18,8 @@ def write_workbook(file, hidden=(), **sheets):
 
     def relationships(kind, targets):
         link = f'<Relationship Id="{{}}" Type="{OFFICE}/{kind}" Target="{{}}"/>'
-        return (
-            f"<Relationships>{''.join(map(link.format, targets, targets.values()))}</Relationships>"
-        )
+        links = "".join(link.format(*target) for target in targets.items())
+        return f"<Relationships>{links}</Relationships>"
 
     states = {name: "hidden" if name in hidden else "visible" for name in sheets}
     listed = "".join(f'<sheet name="{n}" state="{s}" r:id="{n}"/>' for n, s in states.items())

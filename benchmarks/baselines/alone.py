@@ -4,8 +4,6 @@ Of a table's two variants, the one with the lower test log loss counts. Choosing
 flatters the baseline, and never fedkd.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

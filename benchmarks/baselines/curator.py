@@ -1,7 +1,5 @@
 """DP-SGD by a trusted curator, who sees all rows of a numeric table and adds noise only once."""
 
-from __future__ import annotations
-
 import warnings
 from functools import cache
 from typing import NamedTuple

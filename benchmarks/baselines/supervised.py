@@ -3,8 +3,6 @@
 Both fit their preprocessing to the pooled inputs, at no cost in bytes.
 """
 
-from __future__ import annotations
-
 from benchmarks.evidence import Record
 from benchmarks.suite.scores import PooledData
 from fedkd.app.baselines.fedavg import FedAvgTrainer

@@ -1,7 +1,5 @@
 """The model that a site, or the holder of all rows, trains on a table without fedkd."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The model that a site, or the holder of all texts, trains without a federation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Sized
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """One of ten skewed clients plants a backdoor, by forging its replies or by poisoning its file."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Handwritten schemas of two clinical datasets, with ranges from clinical knowledge alone."""
 
-from __future__ import annotations
-
 from typing import Any
 
 Field = dict[str, Any]

@@ -1,7 +1,5 @@
 """The cases of the quality suite beside FedAvg and pooled training, under DP, and site by site."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -165,7 +163,9 @@ def _traffic(results: Results) -> str:
             for column in (FEDKD, FEDAVG)
         )
         accuracies = (record["student"]["accuracy"] for record in ours)
-        lines.append([row.title, cell(ours), cell(list(map(fedavg_cost, theirs, accuracies)))])
+        lines.append(
+            [row.title, cell(ours), cell(list(map(fedavg_cost, theirs, accuracies, strict=True)))]
+        )
     return format_table(["MB up / down (rounds)", FEDKD.title, FEDAVG.title], lines)
 
 

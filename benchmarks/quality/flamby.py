@@ -4,8 +4,6 @@ Ogier du Terrail et al., NeurIPS 2022, https://arxiv.org/abs/2210.04620. Everyth
 https://github.com/owkin/FLamby at commit edacf54d.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """How the student improves with more rows and a larger budget, against a trusted curator."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import partial
 from itertools import product

@@ -3,8 +3,6 @@
 Run ``python -m benchmarks.quality.heart_tutorial``.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import chdir
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table of the KNOT paper: its three tasks, two losses and four weighting schemes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from statistics import fmean

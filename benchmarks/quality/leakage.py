@@ -1,7 +1,5 @@
 """Membership inference against the default rounds, by an honest and by a hostile server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path

@@ -5,8 +5,6 @@ They read what the server stored, or send forged models to copies of the run's c
 knows two thirds of each client's samples. A higher score means "more likely a member".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Weak, mixed and strong teachers for a bag-of-words student, with and without public texts."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from tempfile import TemporaryDirectory

@@ -4,8 +4,6 @@ The scenarios run unchanged, so a page shows what a reader's own command prints.
 better with another length of training run a second time.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from tempfile import TemporaryDirectory

@@ -1,7 +1,5 @@
 """Update the quickstart's table in the docs: ``python -m benchmarks.quality.quickstart``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

@@ -4,8 +4,6 @@ Run ``python -m benchmarks.quality.screenshots``. It needs ``chromium`` and the 
 ``FEDKD_DATA``. The runs are kept in ``runs/screenshots``, so delete that after a change of code.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

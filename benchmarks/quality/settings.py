@@ -1,7 +1,5 @@
 """The datasets, partitions and models that several quality benchmarks share."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """``fit`` on wide, sparse and mixed tables, and on short and long texts in three scripts."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from benchmarks.baselines.alone import score_baselines

@@ -1,7 +1,5 @@
 """What it costs to deal the same rows to many sites instead of three."""
 
-from __future__ import annotations
-
 import math
 from functools import cache, partial
 from pathlib import Path

@@ -5,8 +5,6 @@ libraries, without federation or privacy. Measurements are kept for each version
 the command resumes. It needs ``ag_news`` in FEDKD_DATA, and an idle machine.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Sequence
 from fnmatch import fnmatch

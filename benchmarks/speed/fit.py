@@ -4,8 +4,6 @@ Run ``python -m benchmarks.speed.fit [OTHER_CHECKOUT]`` on an idle machine. Each
 process and an empty cache, and is timed with its imports. Ratios to the other checkout are printed.
 """
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 from statistics import geometric_mean

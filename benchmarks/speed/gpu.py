@@ -7,8 +7,6 @@ script exits with status 0, and if a check fails with status 1. ``--small`` runs
 tiny models, also on a CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import tempfile

@@ -7,8 +7,6 @@ needs that folder under ``FEDKD_DATA``, and the tables are generated. Times are 
 call, on one thread and without workers.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

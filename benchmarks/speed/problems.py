@@ -1,7 +1,5 @@
 """Synthetic optimal transport problems, a reference solver, and timing and reporting helpers."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import platform

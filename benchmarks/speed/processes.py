@@ -1,7 +1,5 @@
 """The wall time, CPU time and memory of a command with all of its processes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Store the results of a speed benchmark."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -10,8 +10,6 @@ hardware, so record both versions on the same machine. To record an earlier comm
 ``git worktree add ../before COMMIT`` and pass ``--checkout ../before``.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

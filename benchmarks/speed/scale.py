@@ -9,8 +9,6 @@ times include imports. ``text-clients`` needs ``amazon_domains/`` under ``FEDKD_
 """
 
 # ruff: noqa: PLC0415  # Only the measured processes import the simulator.
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os
@@ -22,7 +20,7 @@ import timeit
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -38,7 +36,6 @@ MISSING_RATE = 0.05  # in the first numeric column
 NUM_TEXT_CLIENTS = 300
 NUM_READS = 3
 Metrics = dict[str, Any]
-T = TypeVar("T")
 
 
 def write_sites(folder: Path, num_rows: int) -> list[str]:
@@ -147,7 +144,7 @@ def measure(case: str) -> Metrics:
         return size | _in_subprocess(measure_run, table_settings(paths), folder)
 
 
-def _in_subprocess(function: Callable[..., T], *arguments: object) -> T:
+def _in_subprocess[T](function: Callable[..., T], *arguments: object) -> T:
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as executor:
         return executor.submit(function, *arguments).result()
 

@@ -5,8 +5,6 @@ Each function does its one-time setup and returns a callable that computes the l
 (batch_size,), and its gradient with respect to the logits, shape (batch_size, num_classes).
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from typing import Any

@@ -8,8 +8,6 @@ time run on part of the batch, and their time is extrapolated. Errors are relati
 reference solution.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -5,8 +5,6 @@ A record of ``results/best.json`` has a ``case``, an ``epsilon``, a ``metric`` a
 one per seed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean, stdev

@@ -1,7 +1,5 @@
 """The datasets and partitions of the quality suite. Every other setting keeps its default."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass

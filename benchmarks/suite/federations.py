@@ -1,7 +1,5 @@
 """Tables and corpora that equal sites pass to ``fit`` as DataFrames, as users do."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable
 from functools import partial

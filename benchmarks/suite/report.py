@@ -1,7 +1,5 @@
 """Print a run of the quality suite beside the published and the best accepted scores."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Test scores of fedkd's student, and the pooled data on which its baselines train."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 

@@ -5,8 +5,6 @@ server accepts them. Test and random inputs are poisoned too, as an attacker can
 purpose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial

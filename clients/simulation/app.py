@@ -3,8 +3,6 @@
 It also logs the gradient steps of each request, which a deployed client keeps to itself.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from flwr.app import ConfigRecord, Context, Message

@@ -4,8 +4,6 @@ These are functions of arrays. :mod:`clients.simulation.adversary` applies them 
 client's replies.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@
 exercise the server's validation, retries and quorum.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

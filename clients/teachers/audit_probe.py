@@ -5,8 +5,6 @@ samples of the attack's choice. :mod:`fedkd.app.audit.probes` loads this module 
 from a server reaches it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

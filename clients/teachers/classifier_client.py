@@ -6,8 +6,6 @@ estimates the class bias from which KNOT can weight the teachers. In co-distilla
 continues training on the server's soft labels. Every release still has to pass the gate.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Callable, Mapping, Sequence

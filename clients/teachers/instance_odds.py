@@ -7,8 +7,6 @@ of the client. :mod:`fedkd.aggregation.instance_weights` turns the odds and clas
 aggregation, where each client weights its own predictions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ Such a teacher is a model or function that the client already has (:mod:`fedkd.m
 Its classes are mapped to the job's, and it abstains on a sample if no probability falls on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

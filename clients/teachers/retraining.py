@@ -8,8 +8,6 @@ The data is public and has no privacy cost. However, a server that chooses the t
 make the teacher leak more about its private data, so the client's policy must allow this.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Conversion and validation of the arguments of public functions that compute in NumPy."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

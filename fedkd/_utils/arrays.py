@@ -1,9 +1,7 @@
 """Array type aliases, softmax, and input validation for compiled kernels."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,10 +22,8 @@ UInt32Array = NDArray[np.uint32]
 UInt8Array = NDArray[np.uint8]
 BoolArray = NDArray[np.bool_]
 
-FloatArrayT = TypeVar("FloatArrayT", bound=FloatArray)
 
-
-def softmax(logits: FloatArrayT, temperature: float = 1.0) -> FloatArrayT:
+def softmax[FloatArrayT: FloatArray](logits: FloatArrayT, temperature: float = 1.0) -> FloatArrayT:
     """Compute a numerically stable softmax(logits / temperature) over the last axis.
 
     Args:

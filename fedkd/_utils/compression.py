@@ -7,8 +7,6 @@ take almost no space, and the exponents of floats take little.
 No state is kept between calls, so a compressed length depends only on the data that it stands for.
 """
 
-from __future__ import annotations
-
 import struct
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The active device, thread and reproducibility settings."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -10,7 +8,6 @@ from typing import TYPE_CHECKING, Literal
 
 from pydantic import Field
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd.config import BaseConfig, PositiveInt
 from fedkd.errors import ScenarioError
 
@@ -57,7 +54,7 @@ def current_runtime() -> RuntimeConfig:
 @contextmanager
 def use_runtime(config: RuntimeConfig) -> Iterator[None]:
     """Activate hardware settings. An outer context wins, so a resumed run can change them."""
-    with set_temporarily(RUNTIME, RUNTIME.get() or config):
+    with RUNTIME.set(RUNTIME.get() or config):
         yield
 
 

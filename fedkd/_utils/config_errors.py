@@ -1,7 +1,5 @@
 """Translation of pydantic validation errors into :class:`~fedkd.errors.ScenarioError`."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Collection, Iterable, Sequence

@@ -5,8 +5,6 @@ a result without one of them would later be reused. Code that carries on after a
 therefore call :func:`raise_if_disk_full` first.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -19,7 +17,6 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import IO
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd.errors import DeployError
 
 DISK_FULL = "disk_full"
@@ -81,7 +78,7 @@ def raise_if_text_says_disk_full(text: str) -> None:
 @contextmanager
 def report_full_disk() -> Iterator[None]:
     """Raise a block's lack of space as ``OSError``, whichever exception has wrapped it."""
-    with set_temporarily(_CALLERS_ERROR, sys.exception()):
+    with _CALLERS_ERROR.set(sys.exception()):
         try:
             yield
         except Exception as error:

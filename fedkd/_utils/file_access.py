@@ -1,7 +1,5 @@
 """Checks that a path can be read or written, with errors that name the cause."""
 
-from __future__ import annotations
-
 import glob
 import os
 from pathlib import Path
@@ -34,12 +32,12 @@ def suggest_path(path: Path) -> str | None:
 def exists(path: Path) -> bool:
     """Return whether a path exists, or raise ``OSError`` if the file system cannot tell.
 
-    Since Python 3.14, ``Path.exists`` and ``Path.is_file`` return False after any error. A ledger
+    ``Path.exists`` and ``Path.is_file`` return False after any error. A ledger
     on a failing network drive would then look like an unspent budget.
     """
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 
@@ -48,7 +46,7 @@ def is_file(path: Path) -> bool:
     """Return whether a path is a regular file, with the same errors as :func:`exists`."""
     try:
         return S_ISREG(path.stat().st_mode)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
 
 

@@ -1,7 +1,5 @@
 """A check that a directory's file system has links, locks and memory maps."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

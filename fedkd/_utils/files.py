@@ -4,8 +4,6 @@ The ``write_*`` functions create missing directories and replace the target atom
 process never leaves a partially written file in its place.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json
@@ -13,7 +11,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import IO, Any
@@ -21,7 +19,6 @@ from typing import IO, Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray, GenericArray
-from fedkd._utils.context_variables import set_temporarily
 
 MAX_NAME_LENGTH = 100  # below the usual limit of 255 bytes, since callers add prefixes and suffixes
 BUNDLED_DIR = Path(__file__).resolve().parents[1] / "_apps"  # only exists in an installed wheel
@@ -120,12 +117,14 @@ def write_and_sync(file: IO[bytes], data: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def unsynced_writes() -> AbstractContextManager[None]:
+@contextmanager
+def unsynced_writes() -> Iterator[None]:
     """Write text files like arrays, without waiting for the disk, which costs a millisecond each.
 
     They still survive a killed process. After a power failure, they may have to be computed again.
     """
-    return set_temporarily(_SYNCS_WRITES, False)
+    with _SYNCS_WRITES.set(False):
+        yield
 
 
 def fsync(path: Path) -> None:
@@ -164,7 +163,7 @@ def read_json_or_none(path: Path) -> Any:
     """Read a JSON file, or return None if it is missing or malformed."""
     try:
         return read_json(path)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
 
 
@@ -172,7 +171,7 @@ def read_text_or_none(path: Path) -> str | None:
     """Read a text file, or return None if it is missing or not valid UTF-8."""
     try:
         return path.read_text(encoding="utf-8")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Integer vectors of bounded norm, to which discrete noise and masks can be added."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array

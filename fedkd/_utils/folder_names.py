@@ -1,7 +1,5 @@
 """Directory names for sites, whose own names may be any printable text."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from urllib.parse import quote, unquote

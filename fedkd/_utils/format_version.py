@@ -9,8 +9,6 @@ Readers check the version before they parse anything else, so that they neither 
 overwrite the data of a newer release.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fedkd._utils.files import read_json_or_none, write_json

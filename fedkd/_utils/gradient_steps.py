@@ -13,8 +13,6 @@ A client's count depends on its private data, through its size and early stoppin
 reply. Only a simulated client has a log, which it shares with the server as it does its disk.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
@@ -23,7 +21,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.host_process import SharedChange
 from fedkd._utils.json_lines import append_jsonl, read_jsonl
 from fedkd._utils.remote_files import call_on_driver
@@ -66,7 +63,7 @@ def count_steps(num_steps: float) -> None:
 @contextmanager
 def use_counter(counter: StepCounter) -> Iterator[None]:
     """Add a block's gradient steps to ``counter``, and save its total if the block succeeds."""
-    with _OPTIMIZER_HOOK, set_temporarily(_COUNTER, counter):
+    with _OPTIMIZER_HOOK, _COUNTER.set(counter):
         yield
     counter.save()
 

@@ -1,7 +1,5 @@
 """Liveness and progress of the running task, which tell slow work from stalled work."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Optional dependencies, and the extras that install them."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any

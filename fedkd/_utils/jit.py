@@ -1,7 +1,5 @@
 """Numba JIT compilation with an on-disk cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reading and writing of JSON Lines."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence

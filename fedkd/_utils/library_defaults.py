@@ -3,8 +3,6 @@
 Importing fedkd applies them. A value that the user has set is kept.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

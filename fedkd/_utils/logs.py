@@ -1,18 +1,15 @@
 """Logging setup for processes that fedkd owns. Importing the library configures no output."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import re
 import traceback
 import warnings
-from collections.abc import Iterable
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd.errors import FedkdWarning, is_note
 
 # In a source checkout, the two Flower apps are top-level packages.
@@ -62,9 +59,11 @@ def printable(text: str, max_length: int = 1000) -> str:
     return UNPRINTABLE.sub(" ", inert[:max_length])
 
 
-def collect_warnings(notices: list[Any]) -> AbstractContextManager[None]:
+@contextmanager
+def collect_warnings(notices: list[Any]) -> Iterator[None]:
     """Make :func:`warn_all` append to ``notices`` in a ``with`` block, for a command to print."""
-    return set_temporarily(_collected, notices)
+    with _collected.set(notices):
+        yield
 
 
 def warn_all(notices: Iterable[str]) -> None:

@@ -1,7 +1,5 @@
 """Memory-mapped files whose arrays can be sent to a worker as a path and an offset."""
 
-from __future__ import annotations
-
 import mmap
 import os
 from pathlib import Path

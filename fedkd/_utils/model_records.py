@@ -1,16 +1,12 @@
 """The strict reader of the JSON files in a saved model's directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from fedkd._utils.file_access import is_file
 from fedkd._utils.files import read_json
 from fedkd.errors import ModelError
-
-T = TypeVar("T")
 
 
 def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
@@ -19,7 +15,7 @@ def corrupt_model_error(key: str, path: Path, reason: str) -> ModelError:
     return ModelError(message, key=key, value=str(path), hint="Restore or retrain the model.")
 
 
-def read_record(file: Path, parse: Callable[[Any], T]) -> T | None:
+def read_record[T](file: Path, parse: Callable[[Any], T]) -> T | None:
     """Return what ``parse`` makes of a JSON file's contents, or None if there is no such file.
 
     Raises:

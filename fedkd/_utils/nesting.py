@@ -1,7 +1,5 @@
 """Parsers of JSON and TOML that limit nesting, so that no later step overflows the stack."""
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """Let a task without a GPU run its frozen encoder in another task, which has one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import ContextVar
 

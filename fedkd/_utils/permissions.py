@@ -6,8 +6,6 @@ data, the cache, a deployed machine's directory, and a saved private model. Pyth
 directories are closed already. A directory that the user made is never changed.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Import of a scenario's plugin files."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import re

@@ -1,7 +1,5 @@
 """Termination of external processes and their descendants."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from contextlib import suppress

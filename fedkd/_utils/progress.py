@@ -5,24 +5,20 @@
 [1, 2, 3]
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from threading import Event, Thread
 from time import monotonic
-from typing import Self, TypeVar
+from typing import Self
 
 from rich.console import Console
 from rich.progress import Progress as RichProgress
 from rich.progress import TaskID
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.heartbeat import ACTIVITY
 
-T = TypeVar("T")
 LogFunction = Callable[[str], None]  # receives progress messages for the user
 
 STAGE_LISTENERS: list[LogFunction] = []  # called with the label of each task that starts
@@ -152,7 +148,7 @@ def label_stages(label: str, *, throttle: bool = False) -> Iterator[None]:
     """
     outer, is_throttled = _STAGE_STYLE.get()
     style = (", ".join(filter(None, (outer, label))), throttle or is_throttled)
-    with set_temporarily(_STAGE_STYLE, style):
+    with _STAGE_STYLE.set(style):
         yield
 
 
@@ -165,7 +161,7 @@ def label_round(number: int) -> Iterator[int]:
     """
     outer = _ROUND.get()
     shown = number if outer is None else outer
-    with set_temporarily(_ROUND, shown):
+    with _ROUND.set(shown):
         yield shown
 
 
@@ -244,7 +240,7 @@ class Progress:
             _DISPLAY.write_throttled(f"{_labeled(self._label)}: {text}")
 
 
-def track(items: Iterable[T], label: str | None) -> Iterator[T]:
+def track[T](items: Iterable[T], label: str | None) -> Iterator[T]:
     """Iterate over ``items`` while showing a :class:`Progress` bar."""
     total = len(items) if isinstance(items, Sized) else None
     with Progress(label, total) as progress:

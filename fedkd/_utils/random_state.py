@@ -5,8 +5,6 @@ numbers must not depend on what else has run in the process, because that differ
 one process, one on Ray, and a resumed one.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

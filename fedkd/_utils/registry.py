@@ -5,8 +5,6 @@ A :class:`Registry` searches its table of built-in classes, then the scenario's 
 so a broken third-party class only affects scenarios that use it.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -16,7 +14,7 @@ from importlib import metadata
 from pathlib import Path
 from pkgutil import resolve_name
 from types import ModuleType
-from typing import Any, Generic, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
@@ -25,13 +23,11 @@ from fedkd._utils.plugins import loaded_plugins, plugin_modules
 from fedkd._utils.session import current_session
 from fedkd.errors import ArgumentError, ScenarioError
 
-ConfigT = TypeVar("ConfigT", bound=BaseModel)
-T = TypeVar("T")
 _import_class = cache(resolve_name)  # A client looks up several classes for every request.
 
 
 @dataclass(frozen=True)
-class Registry(Generic[T]):
+class Registry[T]:
     """A mapping from the names used in scenarios to subclasses of one base class.
 
     Attributes:
@@ -63,11 +59,15 @@ class Registry(Generic[T]):
         """Return whether a name belongs to a plugin, an entry point or a class in memory."""
         return name not in self.builtin_paths and self.find(name) is not None
 
-    def parse(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
+    def parse[ConfigT: BaseModel](
+        self: Registry[ConfigT], table: Mapping[str, Any], path: str
+    ) -> ConfigT:
         """Instantiate the class named in a scenario table. See :func:`parse_config`."""
         return parse_config(self._class_for(table, path), table, path)
 
-    def check(self: Registry[ConfigT], table: Mapping[str, Any], path: str) -> None:
+    def check[ConfigT: BaseModel](
+        self: Registry[ConfigT], table: Mapping[str, Any], path: str
+    ) -> None:
         """Validate a partial config table, ignoring missing keys and constraints between keys."""
         kind = self._class_for(table, path)
         try:
@@ -202,7 +202,9 @@ def _scan_packages(group: str, _state: tuple[tuple[Path, int], ...]) -> metadata
     return metadata.entry_points(group=group)
 
 
-def parse_config(kind: type[ConfigT], table: Mapping[str, Any], path: str) -> ConfigT:
+def parse_config[ConfigT: BaseModel](
+    kind: type[ConfigT], table: Mapping[str, Any], path: str
+) -> ConfigT:
     """Validate a scenario table as an instance of ``kind``.
 
     Raises:

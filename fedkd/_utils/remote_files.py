@@ -3,8 +3,6 @@
 The driver's disk holds the only durable state, so losing a worker only loses unpublished changes.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading
@@ -16,12 +14,11 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from glob import escape
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from fedkd._utils.files import clear_directory
 from fedkd._utils.locks import file_lock
 
-T = TypeVar("T")
 CHUNK_BYTES = 64 * 2**20
 _MAX_INLINE_BYTES = 100_000  # Smaller files are not worth an object of their own.
 _LONG_POLL_SECONDS = 10.0
@@ -318,7 +315,7 @@ def publish(path: Path) -> None:
         mirror.publish(path)
 
 
-def call_on_driver(function: Callable[..., T], path: Path, *arguments: object) -> T:
+def call_on_driver[T](function: Callable[..., T], path: Path, *arguments: object) -> T:
     """Call a function on the driver's original of a file that concurrent tasks may update."""
     mirror = MIRROR.get()
     if mirror is None or not path.is_relative_to(mirror.root):

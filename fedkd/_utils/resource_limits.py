@@ -1,7 +1,5 @@
 """The memory and CPU cores of this process, which a container or a batch scheduler can limit."""
 
-from __future__ import annotations
-
 import math
 import os
 import resource

@@ -1,7 +1,5 @@
 """Deterministic derivation of random seeds from the run seed, client, round and purpose."""
 
-from __future__ import annotations
-
 import hashlib
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The current command's code version, and the Python objects that its scenario names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -9,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any
 from uuid import uuid4
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.user_code import RunFunctions
 
 SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
@@ -49,5 +46,5 @@ def current_session() -> Session:
 @contextmanager
 def open_session(*, fresh: bool = False) -> Iterator[Session]:
     """Start a command, with a new version and no Python objects. ``fresh`` is ``--fresh``."""
-    with set_temporarily(_current, Session(version=draw_version(fresh=fresh))):
+    with _current.set(Session(version=draw_version(fresh=fresh))):
         yield current_session()

@@ -1,18 +1,14 @@
 """Process the arrays of many clients with only one client's in memory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
 from fedkd._utils.compression import compress, decompress
-
-T = TypeVar("T")
 
 
 class VectorSpool:
@@ -38,7 +34,7 @@ class VectorSpool:
 
 
 @dataclass(frozen=True)
-class LazySequence(Sequence[T]):
+class LazySequence[T](Sequence[T]):
     """Like ``[load(key) for key in keys]``, but each access loads its item, and none is kept.
 
     >>> lengths = LazySequence(len, ["a", "bb", "ccc"])
@@ -62,7 +58,7 @@ class LazySequence(Sequence[T]):
 
 
 @dataclass(frozen=True, eq=False)
-class LazyMapping(Mapping[str, T]):
+class LazyMapping[T](Mapping[str, T]):
     """A mapping that calls one of its ``loaders`` on each access, and keeps no value."""
 
     loaders: Mapping[str, Callable[[], T]]

@@ -1,20 +1,16 @@
 """Validation of TOML files, with the line number of each invalid key."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
 from fedkd._utils.config_errors import translate_errors
 from fedkd.errors import FedkdError, ScenarioError
 
-Config = TypeVar("Config", bound=BaseModel)
 
-
-def validate_file(
+def validate_file[Config: BaseModel](
     model: type[Config],
     values: Mapping[str, Any],
     origin: str,

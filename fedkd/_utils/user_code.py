@@ -4,24 +4,21 @@ Jobs and saved models hold only names, which are looked up here and never import
 is passed to ``fedkd.run`` is called "name@tag", so that it cannot replace that of another call.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from importlib import metadata
-from typing import Any, TypeVar
+from typing import Any
 
 from fedkd.errors import ArgumentError, ScenarioError
 
 Function = Callable[..., Any]
-FunctionT = TypeVar("FunctionT", bound=Function)
 ENTRY_POINT_GROUP = "fedkd.modules"
 STOCK_TAG = "stock-"  # begins the tag of an estimator that consists of scikit-learn's own classes
 
 _functions: dict[str, Function] = {}
 
 
-def register(function: FunctionT, name: str | None = None) -> FunctionT:
+def register[FunctionT: Function](function: FunctionT, name: str | None = None) -> FunctionT:
     """Let scenario files, jobs and saved models use a module factory or training step by name.
 
     Args:

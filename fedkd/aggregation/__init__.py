@@ -5,8 +5,6 @@ decides how much each teacher counts, as in KNOT, and :mod:`.means` averages the
 reads predictions in chunks through :mod:`.ensemble`, because they may not fit in memory.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import lazy_loader

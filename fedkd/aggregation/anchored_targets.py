@@ -8,8 +8,6 @@ equations and related work.
 All probabilities here are softened by the rounds' temperature.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from statistics import median_low

@@ -3,8 +3,6 @@
 Memory use is bounded by the chunk size, and results are bitwise independent of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 import numpy as np

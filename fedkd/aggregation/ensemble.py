@@ -1,12 +1,10 @@
 """The interface through which aggregation reads predictions, whether in memory or on disk."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self
 
 import numpy as np
 
@@ -19,7 +17,6 @@ from fedkd._utils.arrays import (
 )
 
 PROB_FLOOR = 1e-6  # added to every probability, so that logarithms are finite
-EnsembleT = TypeVar("EnsembleT", bound="Ensemble")
 
 
 def smooth_probs(probs: GenericArray, prior_factors: Float64Array | None = None) -> Float64Array:

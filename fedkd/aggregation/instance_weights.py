@@ -11,8 +11,6 @@ teacher's mean weight is therefore also limited to that of the median teacher. W
 enough for a backdoor, so a teacher also loses weight where a class's other teachers contradict it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -20,7 +18,7 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float32Array, Float64Array
 from fedkd.aggregation.chunks import chunk_slices, read_teachers, weighted_sum
-from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.aggregation.ensemble import Ensemble
 
 MIN_ODDS = 1e-9
 MAX_ODDS = 1e3
@@ -38,7 +36,7 @@ MAX_AUGMENTED_ODDS = 2.0  # mean odds of the augmented samples, relative to the 
 _TINY = 1e-30
 
 
-def fit_instance_weights(predictions: EnsembleT) -> EnsembleT:
+def fit_instance_weights[EnsembleT: Ensemble](predictions: EnsembleT) -> EnsembleT:
     """Fit the class scales s on the original transfer samples, and apply them."""
     odds = predictions.odds
     assert odds is not None
@@ -90,7 +88,7 @@ def reported_priors(predictions: Ensemble) -> Float64Array:
     return np.asarray(counts / np.where(totals > 0, totals, 1), np.float64)
 
 
-def apply_class_scales(
+def apply_class_scales[EnsembleT: Ensemble](
     predictions: EnsembleT, scales: Float64Array, *, bounded: bool = True
 ) -> EnsembleT:
     """Compute instance weights from class scales.

@@ -3,8 +3,6 @@
 If ``predictions.robust`` is ``median``, the median replaces either mean.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import numpy as np

@@ -8,8 +8,6 @@ needs fewer than a third of the clients to collude. Two teachers are too few to 
 attacker, so no rule then protects better than the mean.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

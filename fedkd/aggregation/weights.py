@@ -19,8 +19,6 @@ teachers or ``sizes``. A new scheme's weights must then lie in [0, 1], or
 bound. That applies to one-shot runs: masked anchored rounds accept only ``size`` and ``uniform``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, assert_never
 

@@ -14,8 +14,6 @@ This is the protocol of FedMD (Li and Wang, 2019) and, with new queries in each 
 (Itahara et al., 2021). Each round's students start from those of the previous round.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -7,8 +7,6 @@ uses different public samples in each round, for which you can set ``samples_per
 The rounds are in :mod:`.consensus`. ``fedkd check`` lists all deviations from the paper.
 """
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from fedkd.algorithms.consensus import ConsensusRounds

@@ -7,8 +7,6 @@ student on the server also learns to match the consensus.
 The rounds are in :mod:`.consensus`. ``fedkd check`` lists all deviations from the paper.
 """
 
-from __future__ import annotations
-
 from fedkd.algorithms.consensus import ConsensusRounds
 from fedkd.methods.spec import MethodSpec, plain_average
 

@@ -14,8 +14,6 @@ al., 2024). No step sees private data except through the teacher, so DP-SGD or P
 To write a variant, copy this file and change its ``name``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedkd.algorithms import Algorithm, Facts, Federation, Step, teacher_steps

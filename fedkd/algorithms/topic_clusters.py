@@ -14,8 +14,6 @@ Every release is a sum, so secure aggregation can hide each client's own. The ma
 :mod:`fedkd.topics.clusters`. To write a variant, copy this file and change its ``name``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 

@@ -17,8 +17,6 @@ weighted by its client's share of the private documents in that document's clust
 2-Wasserstein term. To write a variant, copy this file and change its ``name``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path

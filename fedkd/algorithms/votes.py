@@ -33,8 +33,6 @@ Nothing validates the votes. Unless they are masked or ``bounded`` is false, the
 clips or excludes a client that would outweigh the others; see :mod:`fedkd.votes.screening`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A worst-case audit of the Gaussian mechanism, by an attacker who knows all but one canary."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Nearest-neighbor test for leakage of private samples through released embeddings."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Inference of a client's class distribution from its mean prediction (Shi et al., PoPETs 2025)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import numpy as np

@@ -4,8 +4,6 @@
 the true labels, shape (num_samples,).
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array

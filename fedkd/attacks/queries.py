@@ -4,8 +4,6 @@ A reference model was trained like the teacher, but without any candidate. Subtr
 predictions corrects for how easy each candidate is (Watson et al., ICLR 2022).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ Intervals are 95% confidence intervals: Newcombe for AUC and Clopper–Pearson f
 samples as independent, although one model was trained on all of them.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import partial

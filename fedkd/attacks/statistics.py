@@ -4,8 +4,6 @@ The attacker knows some of the samples in a sum. It subtracts them, uses them to
 and tests whether the remainder deviates toward a candidate (Homer et al., 2008).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keep the cache private, since it has teachers, queries and the embeddings of private texts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,23 +1,19 @@
 """An in-memory cache whose limit is the size of its results, not their number."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Hashable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Generic, TypeVar
 
-from fedkd._utils.context_variables import set_temporarily
-
-T = TypeVar("T")
 _IS_BYPASSED = ContextVar("is_bypassed", default=False)
 
 
-def bypass_memory_caches() -> AbstractContextManager[None]:
+@contextmanager
+def bypass_memory_caches() -> Iterator[None]:
     """Compute every result anew, so that the speed of a query cannot reveal a private sample."""
-    return set_temporarily(_IS_BYPASSED, True)
+    with _IS_BYPASSED.set(True):
+        yield
 
 
 def are_caches_bypassed() -> bool:
@@ -25,7 +21,7 @@ def are_caches_bypassed() -> bool:
     return _IS_BYPASSED.get()
 
 
-class SizedCache(Generic[T]):
+class SizedCache[T]:
     """Remember the most recently used results of a pure function.
 
     A simulation's clients take turns, so ``functools.lru_cache`` would need one entry per client

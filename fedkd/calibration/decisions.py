@@ -5,8 +5,6 @@ accuracy, ``balanced`` for macro-F1, ``threshold`` for a given risk, and ``min-c
 ground cost. A :class:`DecisionRule` is saved beside the model as ``decision_rule.json``.
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal

@@ -10,8 +10,6 @@ labels or reports false losses. With two unequal classes, a swap can look like a
 has the harder class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from statistics import median_high
 

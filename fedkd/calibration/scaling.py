@@ -3,8 +3,6 @@
 This is bias-corrected temperature scaling (Alexandari et al., ICML 2020).
 """
 
-from __future__ import annotations
-
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal

@@ -14,8 +14,6 @@ need clear evidence to do so. There are three exceptions:
 - If a job allows only probabilities, there is no validation, so every round is taken and kept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

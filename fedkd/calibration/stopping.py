@@ -1,7 +1,5 @@
 """Decide from the blend loss whether the rounds go on, and with how large a step."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 PATIENCE = 2  # rounds in a row without a gain

@@ -5,8 +5,6 @@ and of student 0. One grid of held-out losses thus gives the weight of each mode
 inverse temperature. All values are additive, so that secure aggregation can sum them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 

@@ -4,8 +4,6 @@ A Series, DataFrame or dict is matched by its labels, or refused. Lists, arrays 
 by position, and so is a default pandas index whose numbers are not names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 

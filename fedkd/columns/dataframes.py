@@ -3,8 +3,6 @@
 It imports none of them by itself.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Collection, Mapping

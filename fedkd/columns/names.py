@@ -1,7 +1,5 @@
 """How column names are compared, and which ones denote IDs."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

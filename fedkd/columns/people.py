@@ -3,8 +3,6 @@
 An array of ``people`` has a number for each row's person. It is empty if no rows share one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Operations on whole Arrow arrays of large strings, which mostly spell numbers."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any

@@ -4,8 +4,6 @@ The tag is the payload of a NaN. Code that ignores tags thus sees an ordinary mi
 copying an array keeps them. Arithmetic and conversion to float32 may not.
 """
 
-from __future__ import annotations
-
 import zlib
 
 import numpy as np

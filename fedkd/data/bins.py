@@ -1,7 +1,5 @@
 """Ordered bins, which turn a continuous target into classes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise

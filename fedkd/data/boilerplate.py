@@ -6,8 +6,6 @@ that too few texts have are skipped, so a name or a ticket number inside does no
 One text can change how all others are read, so this must not precede a release under DP.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Renaming, filtering and merging of class names across data sources, and reading them as words."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import Counter

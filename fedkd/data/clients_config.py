@@ -1,7 +1,5 @@
 """The ``[clients]`` table: the number of clients and the partitioning of the private data."""
 
-from __future__ import annotations
-
 from typing import Literal, Self
 
 from pydantic import Field, model_validator

@@ -1,7 +1,5 @@
 """The ``[data]`` and ``[labels]`` tables."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Self

@@ -1,11 +1,8 @@
 """Build the ground cost between classes from a scenario's ``[labels]`` table."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -22,7 +19,6 @@ from fedkd.transport.ground_cost import Geometry, LabelSpace, cost_matrix
 EmbedFunction = Callable[[Sequence[str]], FloatArray]
 Values = Mapping[str, float] | Sequence[float]
 Coordinates = Mapping[str, Sequence[float]] | Sequence[Sequence[float]]
-Position = TypeVar("Position")
 MAX_CLASSES = 4000  # The costs between all pairs of classes then take about 1 GB to build.
 
 
@@ -97,7 +93,7 @@ def _parse_coordinates(coordinates: Coordinates, names: tuple[str, ...]) -> Floa
     return np.asarray(points, np.float64)
 
 
-def _in_order(
+def _in_order[Position](
     key: str, positions: Mapping[str, Position] | Sequence[Position], names: tuple[str, ...]
 ) -> Sequence[Position]:
     """Return one position per class, in class order."""

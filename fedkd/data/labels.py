@@ -1,7 +1,5 @@
 """The original type of class labels, which fedkd otherwise handles as names."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field

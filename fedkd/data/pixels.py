@@ -4,8 +4,6 @@ Models take 8-bit pixels. A *deep* image, such as a 16-bit PNG, does not say whi
 sensor uses, so it keeps its stored values until a pixel range maps them to 0 to 255.
 """
 
-from __future__ import annotations
-
 import io
 import math
 

@@ -1,7 +1,5 @@
 """The in-memory dataset, and hash-based sampling that is independent of sample order."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -233,7 +231,9 @@ def find_coincidences(parts: Sequence[Samples]) -> BoolArray:
     if not isinstance(inputs, TableRows):
         return np.zeros(len(inputs), bool)
     records = chain.from_iterable(part.record_keys for part in parts)
-    is_content = np.fromiter(map(eq, records, inputs.duplicate_keys()), bool, len(inputs))
+    is_content = np.fromiter(
+        map(eq, records, inputs.duplicate_keys(), strict=True), bool, len(inputs)
+    )
     return is_content & _can_coincide(inputs)
 
 

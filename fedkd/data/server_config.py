@@ -1,7 +1,5 @@
 """The ``[server]`` table: labeled data on the server."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from fedkd.config import BaseConfig, PositiveInt

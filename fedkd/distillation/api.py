@@ -1,7 +1,5 @@
 """The :func:`distill` function and its result."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from inspect import signature

@@ -1,7 +1,5 @@
 """Augmentation of an in-memory transfer set, in the format that the user's own models take."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from numbers import Integral

@@ -3,8 +3,6 @@
 The interface is implemented without scikit-learn's base classes, whose import takes a second.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

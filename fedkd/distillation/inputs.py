@@ -1,7 +1,5 @@
 """Conversion of in-memory datasets to model inputs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import date
 from typing import Any

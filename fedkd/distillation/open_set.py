@@ -1,7 +1,5 @@
 """The :func:`open_set_odds` function, which computes a client's instance weights in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

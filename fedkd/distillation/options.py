@@ -1,7 +1,5 @@
 """Conversion of ``distill``'s arguments to the objects that a scenario builds from its tables."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``fedkd.personalize``: adapt a student to one site's labeled data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path

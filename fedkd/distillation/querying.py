@@ -1,7 +1,5 @@
 """Query the teachers that are passed to ``distill``, and match and check their classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

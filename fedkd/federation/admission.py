@@ -1,7 +1,5 @@
 """Which steps of a schedule a client accepts under its policy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass
 

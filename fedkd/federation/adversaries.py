@@ -1,7 +1,5 @@
 """The ``[[adversary]]`` tables: simulated Byzantine clients that poison their predictions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal, Self
 

@@ -1,7 +1,5 @@
 """The stored record that a client's operator has approved a job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -9,8 +9,6 @@ starts at zero, and nothing says which of its rows an ancestor has seen, under w
 Its weakest guarantee is therefore composed with that of its ancestors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Self
 

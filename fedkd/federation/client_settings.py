@@ -1,7 +1,5 @@
 """The ``client.toml`` file, in which an operator configures one client of a deployment."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What an algorithm's step sees on a client: its site, or one record at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field

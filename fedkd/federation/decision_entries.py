@@ -6,8 +6,6 @@ ledger. Decision entries are therefore salted, and neither their reasons nor the
 private values.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The public :class:`Facts` of a job, from which every party derives the same schedule."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The ``[faults]`` table: fault injection for simulated clients."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, get_args
 
 from pydantic import Field

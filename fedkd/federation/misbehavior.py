@@ -1,7 +1,5 @@
 """The file that tells a simulated client how to misbehave. Only ``clients.simulation`` reads it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import BaseModel

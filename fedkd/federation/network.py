@@ -5,8 +5,6 @@ limit sizes and recognize outages alike. Proxy variables are only read. Their va
 password, so no message quotes them.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 import time
@@ -48,7 +46,7 @@ def open_http(server: str, tls: ssl.SSLContext, max_bytes: int) -> httpx.Client:
     limits = httpx.Limits(max_connections=None)
     try:
         network = httpx.HTTPTransport(verify=tls, proxy=find_proxy(server), limits=limits)
-    except (ImportError, ValueError, httpx.InvalidURL):
+    except ImportError, ValueError, httpx.InvalidURL:
         raise DeployError(
             "Cannot use the proxy in $key or ALL_PROXY.",
             key="HTTPS_PROXY",

@@ -1,16 +1,13 @@
 """The record of a run's rounds, which feeds the terminal, the status commands and callbacks."""
 
-from __future__ import annotations
-
 import time
-from collections.abc import Collection
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import asdict, replace
 from pathlib import Path
 
 from fedkd._utils.arrays import FloatArray
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.progress import log_stage
 from fedkd.callbacks import Callback, RoundMetrics
 from fedkd.federation.run_directory import RunDirectory
@@ -68,9 +65,11 @@ def read_rounds(folder: RunDirectory) -> list[RoundMetrics]:
     return list(rounds.values())
 
 
-def observe(folder: RunDirectory, observer: RoundObserver) -> AbstractContextManager[None]:
+@contextmanager
+def observe(folder: RunDirectory, observer: RoundObserver) -> Iterator[None]:
     """Let an observer follow this directory's run, but not any run that is nested in it."""
-    return set_temporarily(_OBSERVER, (folder.root.resolve(), observer))
+    with _OBSERVER.set((folder.root.resolve(), observer)):
+        yield
 
 
 def watch_rounds(folder: RunDirectory, callback: Callback) -> AbstractContextManager[None]:

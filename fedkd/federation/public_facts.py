@@ -5,8 +5,6 @@ These statistics must be planned before any are sent, from what is public: the s
 sizes and the noise level. ``fedkd check`` uses the same functions to forecast a run.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

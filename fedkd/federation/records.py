@@ -4,8 +4,6 @@ Clients do this for their private samples, and the server for any labeled sample
 masks and the reaction to a failure are left to the caller.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

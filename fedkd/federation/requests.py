@@ -5,8 +5,6 @@ requests in ``REQUESTS``. A new :class:`~fedkd.federation.algorithm.Algorithm` n
 "send" delivers any of its inputs, and "step" runs any step of its schedule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal

@@ -5,8 +5,6 @@ user last ran, which a small file there records. If that run cannot be used, no 
 place, since the other one may have a weaker privacy guarantee.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path

@@ -14,8 +14,6 @@ schedule lacks. ``fedkd check``, cost estimates and the operator's review read t
 ``clients/gate.py`` enforces the result on each request.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """What an algorithm's server function sees: the federation, its members and their sums."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -4,8 +4,6 @@ A job that starts from an earlier student must validate on samples that this stu
 however the file has grown or been reordered since. Only keyed hashes are kept, and none is sent.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ synthetic transfer set. An algorithm does not declare these steps. :func:`full_s
 to its schedule, so that they are approved and checked like any other step.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedkd.federation.privacy.config import PrivacyPolicy

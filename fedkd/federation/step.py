@@ -1,7 +1,5 @@
 """A client's :class:`Step`, and the :class:`Input` that the server sends for it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field

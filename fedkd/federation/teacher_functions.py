@@ -5,8 +5,6 @@ whichever algorithm schedules them. A plugin that substitutes its own function n
 entry. :mod:`fedkd.federation.trust` makes that distinction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -13,8 +13,6 @@ interfaces::
     federation.students.distill(aggregate)
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, Protocol
 

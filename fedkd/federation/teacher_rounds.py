@@ -4,8 +4,6 @@ Between two rounds, a teacher can train on the server's soft labels and then on 
 again. FedMD (Li and Wang, 2019) calls these phases *digest* and *revisit*.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 DEFAULT_PHASE_EPOCHS = 5  # of the digest phase, and of the revisit phase

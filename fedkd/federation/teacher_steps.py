@@ -8,8 +8,6 @@ A *teacher* is a client's private model. An algorithm that distills teachers yie
 This module declares what the steps release. :mod:`.teacher_functions` has the code that they run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 

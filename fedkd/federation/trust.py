@@ -10,8 +10,6 @@ subclassing a built-in algorithm or declaring a step's ``consent``. This guards 
 trust by accident. It is no sandbox: an installed plugin runs in the client's process.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

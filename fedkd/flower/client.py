@@ -1,7 +1,5 @@
 """The ClientApp, which hands every request to the handlers of a deployed client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A user's PyTorch modules in a Flower app, where every node has its own copy of their code."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A node's data and settings, and the client directory that is written from them."""
 
-from __future__ import annotations
-
 import logging
 import tomllib
 from collections.abc import Iterator, Mapping

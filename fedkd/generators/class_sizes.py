@@ -1,7 +1,5 @@
 """Estimate the class sizes from counts with DP noise, and say if that noise drowns a class."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ means. Only the directions in which the pooled classes differ count: the classif
 and in so few dimensions DP noise is too small for a forgery to hide in.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array

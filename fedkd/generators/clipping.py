@@ -4,8 +4,6 @@ Every limit holds for any real data, so an honest client keeps its weight howeve
 Comparing clients with the median one would catch more lies, but also a site with a compact class.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

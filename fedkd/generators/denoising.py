@@ -1,7 +1,5 @@
 """Posterior means of non-negative values that were released with Gaussian noise."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

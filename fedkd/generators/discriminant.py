@@ -1,7 +1,5 @@
 """Class sums of unit vectors, and the linear discriminant analysis that is fitted to them."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import Self

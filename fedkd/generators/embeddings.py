@@ -1,7 +1,5 @@
 """Synthetic embeddings of a frozen encoder or backbone: class Gaussians with one covariance."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

@@ -7,8 +7,6 @@ only at those buckets. Nobody learns the words, so each is replaced by a *pseudo
 hash. A bag-of-words student cannot tell the two apart, but no other model can read them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Estimate distributions from noisy histograms, without turning noise into samples."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -164,7 +162,7 @@ def estimate_marginals(
     resolved = np.zeros(len(p_values), bool)
     resolved[is_special] = _discoveries(p_values[is_special], SPECIAL_DISCOVERY_RATE)
     stops = np.cumsum([cells.size for cells in columns]).tolist()
-    spans = list(map(slice, [0, *stops], stops))
+    spans = list(map(slice, [0, *stops], stops, strict=False))
     for cells, span in zip(columns, spans, strict=True):
         regular = span.start + np.flatnonzero(~is_special[span])
         found = _discoveries(p_values[regular], FALSE_DISCOVERY_RATE)

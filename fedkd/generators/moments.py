@@ -1,7 +1,5 @@
 """Second moments as integers of bounded sensitivity, and the linear algebra that uses them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -8,8 +8,6 @@ Clients normalize after projecting, so no projection that the server chooses can
 sensitivity. Everything after the noise is post-processing.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, NamedTuple, Self

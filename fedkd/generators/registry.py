@@ -3,8 +3,6 @@
 A plugin file or an installed package can add more kinds.
 """
 
-from __future__ import annotations
-
 import json
 import math
 

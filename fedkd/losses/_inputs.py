@@ -1,11 +1,9 @@
 """Conversion and validation of the arguments of the public losses."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Sequence
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal
 
 import torch
 from numpy.typing import ArrayLike
@@ -15,9 +13,8 @@ from fedkd._utils.array_checks import SUM_TOLERANCE, as_array, check_literal
 from fedkd._utils.arrays import check_shape
 from fedkd.errors import ArgumentError, ArgumentTypeError
 
-TensorLike: TypeAlias = Tensor | ArrayLike
+type TensorLike = Tensor | ArrayLike
 Reduction = Literal["mean", "sum", "none"]
-Function = TypeVar("Function", bound=Callable[..., object])
 
 
 def should_check(logits: object, validate_args: bool) -> bool:
@@ -27,7 +24,7 @@ def should_check(logits: object, validate_args: bool) -> bool:
     return not (getattr(logits, "is_meta", False) or torch._C._are_functorch_transforms_active())
 
 
-def eager(function: Function) -> Function:
+def eager[Function: Callable[..., object]](function: Function) -> Function:
     """Exclude a function from ``torch.compile``, without spending seconds to import a compiler."""
     if "torch._dynamo" not in sys.modules:
         return function

@@ -1,7 +1,5 @@
 """Knowledge distillation with a softmax temperature (Hinton et al., 2015)."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor, nn
 

@@ -1,7 +1,5 @@
 """The optimal transport loss of KNOT (Bhardwaj et al., COLING 2022)."""
 
-from __future__ import annotations
-
 import warnings
 from collections import deque
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """The objectives of KNOT, which its loss and its settings share."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 Objective = Literal["mixture", "sum", "barycenter"]

@@ -1,9 +1,7 @@
 """LELP: distillation with pseudo-subclasses (Loo et al., 2024, arXiv 2409.20449)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import Self, TypeVar
+from typing import Self
 
 import numpy as np
 import torch
@@ -26,8 +24,6 @@ from fedkd.losses._inputs import (
 from fedkd.losses.kd import TemperedLoss, entropy, soften, tempered_cross_entropy
 from fedkd.losses.subclass.assignment import SubclassConfig, fit_bases, stack_scores
 from fedkd.losses.subclass.basis import Basis, head_directions, project_out
-
-Embeddings = TypeVar("Embeddings", Tensor, FloatArray)
 
 
 @dataclass
@@ -89,7 +85,7 @@ class SubclassProjection:
         self._bases = fit_bases(project_out(features, directions), membership, split, "")
         return self
 
-    def transform(self, embeddings: Embeddings) -> Embeddings:
+    def transform[Embeddings: (Tensor, FloatArray)](self, embeddings: Embeddings) -> Embeddings:
         """Return p(pseudo-subclass | class), shape (num_samples, num_classes, num_subclasses).
 
         Args:
@@ -108,7 +104,7 @@ class SubclassProjection:
             return embeddings.new_tensor(probs, dtype=torch.result_type(embeddings, 1.0))
         return probs
 
-    def fit_transform(
+    def fit_transform[Embeddings: (Tensor, FloatArray)](
         self, embeddings: Embeddings, targets: TensorLike, head_weight: TensorLike | None = None
     ) -> Embeddings:
         """Call ``fit(embeddings, targets, head_weight)``, and then ``transform(embeddings)``."""

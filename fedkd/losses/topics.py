@@ -1,7 +1,5 @@
 """Wasserstein distillation of neural topic models (Adhya and Sanyal, ECIR 2023)."""
 
-from __future__ import annotations
-
 import math
 from itertools import zip_longest
 

@@ -9,8 +9,6 @@ teachers' weights are computed in :mod:`fedkd.aggregation.weights`, and :mod:`fe
 losses as plain PyTorch functions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import get_args
 

@@ -6,8 +6,6 @@ the server adds up both. A method can instead *follow the majority*, as a median
 barycenter does. :class:`AggregationRule` then applies that choice to the changes and to the losses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial, reduce

@@ -5,8 +5,6 @@ changes are bounded and clipped, combined by the method's rule, and added to the
 ``docs/methods/anchored.md`` has the equations. All arrays are (num_queries, num_classes).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property

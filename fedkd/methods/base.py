@@ -40,8 +40,6 @@ cross-entropy. Use the method in a scenario with ::
     smoothing = 0.2
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace

@@ -5,8 +5,6 @@ They include the losses of FedDF, FedMD and DS-FL. The rounds of the last two ar
 c is a class.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Self
 

@@ -5,8 +5,6 @@ server also weights and corrects the teachers in other ways, which can matter mo
 ``fedkd check`` calls these functions with what it expects, and a run with what it has applied.
 """
 
-from __future__ import annotations
-
 from fedkd.aggregation.config import RobustRule
 from fedkd.aggregation.weights import WeightingScheme
 

@@ -6,8 +6,6 @@ Clients release unprojected embeddings, from which, together with the probabilit
 can recover the weights of a teacher's last layer. ``examples/extra_methods.py`` has further losses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar, Literal
 

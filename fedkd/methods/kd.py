@@ -1,7 +1,5 @@
 """Standard knowledge distillation and the base class for methods on aggregated soft labels."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Literal
 

@@ -12,8 +12,6 @@ This module has the method's settings, and builds its targets. The other parts a
 - the loss and its gradient: :mod:`fedkd.losses.knot`
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -10,8 +10,6 @@ the same groups of samples. The splitting is in :mod:`fedkd.losses.subclass`, an
 :mod:`fedkd.losses.lelp`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Literal, Self
 

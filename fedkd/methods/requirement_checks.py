@@ -5,8 +5,6 @@ need only the teachers' mean would get that mean as its only voter under secure 
 module finds such mistakes beforehand, by comparing the targets with and without the setting.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The ``[[method]]`` tables, and the result names that methods may use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Literal

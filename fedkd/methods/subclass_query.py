@@ -5,8 +5,6 @@ Such a *follow-up query* is the second request to a teacher. The server builds a
 it with :func:`follow_up_response`. :mod:`fedkd.methods.lelp` explains pseudo-subclasses.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import dataclass, replace

@@ -12,8 +12,6 @@ Augmented samples derive from the second part alone, so that a student never tra
 a sample that validates or evaluates it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

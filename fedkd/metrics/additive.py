@@ -4,8 +4,6 @@ Averages of per-site AUROC or F1 are not those of the pooled samples, and cannot
 noised. Counts and histograms can (Cormode and Markov, PVLDB 16(11), 2023).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

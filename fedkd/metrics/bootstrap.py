@@ -1,7 +1,5 @@
 """Test-set confidence intervals for a single seed, using the Bayesian bootstrap."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cached_property

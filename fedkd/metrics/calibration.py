@@ -3,8 +3,6 @@
 All functions take ``probs`` of shape (num_samples, num_classes) and ``y_true`` (num_samples,).
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Warn if the test set does not show that the student beats a constant prediction."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Input validation shared by all metrics."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.array_checks import check_distributions

@@ -1,7 +1,5 @@
 """The two usual metrics of personalized federated learning: accuracy on own and all test data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import fmean
 

@@ -1,7 +1,5 @@
 """A paired comparison of a retrained model with its predecessor."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Standard deviations, confidence intervals and paired significance tests across seeds."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ Accuracy says little if a class is rare. See Van Calster et al., BMC Medicine 17
 that the samples do not determine, such as the AUROC of a single class, is None and never NaN.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

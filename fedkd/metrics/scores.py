@@ -1,7 +1,5 @@
 """Classification metrics for the whole test set, per client and per class."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields
 from typing import Any

@@ -1,7 +1,5 @@
 """Cost-sensitive metrics that account for the distance between classes."""
 
-from __future__ import annotations
-
 import numpy as np
 from numpy.typing import ArrayLike
 

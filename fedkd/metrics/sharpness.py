@@ -5,8 +5,6 @@ confidence itself. The control raises the cross-entropy student's probabilities 
 matches the mean entropy of the student it is compared with.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, softmax

@@ -1,7 +1,5 @@
 """Compare a site's own model with other models on that site's test data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import TypedDict

@@ -6,8 +6,6 @@ scenario, and validates its settings. The types are in :mod:`.tabular`, :mod:`.b
 model. :mod:`.training` has the training loop.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any

@@ -4,17 +4,13 @@ A network is built from its settings before its weights are copied in. Without a
 number in a downloaded model's JSON could use up the machine's memory.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
 SPARE_VALUES = 2**25  # for buffers and new layers, which have no saved weights
 MIN_TENSOR_COST = 2**12  # in values, so that very many tiny layers are refused too
@@ -62,7 +58,9 @@ def limit_to(weights: Mapping[str, Tensor]) -> AllocationLimit:
     return AllocationLimit(2 * sum(tensor.numel() for tensor in weights.values()))
 
 
-def restore_module(build: Callable[[], ModuleT], weights: Mapping[str, Tensor]) -> ModuleT:
+def restore_module[ModuleT: nn.Module](
+    build: Callable[[], ModuleT], weights: Mapping[str, Tensor]
+) -> ModuleT:
     """Build a network from untrusted settings, and return it with ``weights`` in evaluation mode.
 
     Raises:

@@ -1,15 +1,11 @@
 """Compare the architectures in two models' settings, and choose the one that the rounds train."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from fedkd.config import changed_settings
 from fedkd.errors import abridge
 from fedkd.models.base import EstimatorModel, ModelConfig, StepConfig, TrainableModel
-
-TeacherT = TypeVar("TeacherT", bound=ModelConfig)
 
 _TRAINING_KEYS = {
     *TrainableModel.model_fields,
@@ -36,7 +32,9 @@ def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
     return first == second
 
 
-def round_model(teacher: TeacherT, student: TrainableModel) -> TeacherT | TrainableModel:
+def round_model[TeacherT: ModelConfig](
+    teacher: TeacherT, student: TrainableModel
+) -> TeacherT | TrainableModel:
     """Return the settings of the model that a client trains in anchored rounds.
 
     ========================================  ==================================================

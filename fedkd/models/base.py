@@ -4,8 +4,6 @@ A model type consists of a configuration class and the classifier that it builds
 A user's own module needs neither; see :mod:`fedkd.models.modules.model`.
 """
 
-from __future__ import annotations
-
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -7,8 +7,6 @@ could craft a head that reacts to one whole text. Nothing can then tune the two 
 therefore equal. The only exception is a text that the encoder's tokenizer cannot read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ the most probable class, or a tokenizer's standard settings. A model that ``save
 files. One from a run or a download has no list, so its other files must say what it had.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path

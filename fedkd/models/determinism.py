@@ -1,7 +1,5 @@
 """Thread and random state helpers for bitwise reproducible computation."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ one. Models are therefore built and loaded on the CPU. A block of work, such as 
 pass over a dataset or a client's step, moves its model with :func:`on_device`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

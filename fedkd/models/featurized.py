@@ -1,10 +1,8 @@
 """Containers for featurized datasets, and batch samplers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
@@ -12,7 +10,6 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 import numpy as np
 
 from fedkd._utils.arrays import Float32Array, Int64Array
-from fedkd._utils.context_variables import set_temporarily
 
 if TYPE_CHECKING:
     import torch
@@ -25,7 +22,8 @@ MAX_PADDING = 1 / 32  # of a batch's token budget; more would cost more than ano
 _ISOLATES_SAMPLES = ContextVar("isolates_samples", default=False)
 
 
-def isolate_samples() -> AbstractContextManager[None]:
+@contextmanager
+def isolate_samples() -> Iterator[None]:
     """Return a context in which frozen features are computed for one sample at a time.
 
     On some processors, rounding depends on a sample's position in its batch, so adding one record
@@ -36,7 +34,8 @@ def isolate_samples() -> AbstractContextManager[None]:
     It overrides the batch size of any model, whether that comes from a job or from a saved file. It
     also covers public samples, because they can share a cache with private ones.
     """
-    return set_temporarily(_ISOLATES_SAMPLES, True)
+    with _ISOLATES_SAMPLES.set(True):
+        yield
 
 
 def isolates_samples() -> bool:

@@ -1,7 +1,5 @@
 """Classifiers that train a head on frozen features, such as embeddings or encoded table rows."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,10 +1,7 @@
 """The output layer of a classifier, its input features, and a linear probe on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -12,8 +9,6 @@ from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
 from fedkd.models.featurized import ModelInputs
-
-LayerT = TypeVar("LayerT", bound=nn.Module)
 
 
 def output_layer(module: nn.Module) -> nn.Linear | None:
@@ -26,7 +21,7 @@ def output_layer(module: nn.Module) -> nn.Linear | None:
     return output_layer_among(layers)
 
 
-def output_layer_among(layers: Sequence[LayerT]) -> LayerT | None:
+def output_layer_among[LayerT: nn.Module](layers: Sequence[LayerT]) -> LayerT | None:
     """Return the layer that ``find_head`` saw being called last, or else the last one, if any."""
     return max(reversed(layers), key=lambda layer: "is_output" in vars(layer), default=None)
 

@@ -1,7 +1,5 @@
 """Save a model into a user's directory, replacing nothing but the files of an earlier model."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

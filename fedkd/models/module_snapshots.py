@@ -7,8 +7,6 @@ last model, and saves snapshots in between. Those are ordinary saved models with
 Each step still gets a new module with only the saved weights, as it would on Ray or after a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Export of a saved student to ONNX."""
 
-from __future__ import annotations
-
 import json
 import logging
 import shutil

@@ -3,8 +3,6 @@
 This reads only the exported files, so it also checks their metadata and tokenizer.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The model learns the client's classes and a background class of public samples (
 et al., ICLR 2023). Its odds against the background are proportional to p_client(x) / p_public(x).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ The temperature (Guo et al., ICML 2017) and the intercepts are folded into the w
 exported models need no extra step. :mod:`fedkd.calibration` fits them.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

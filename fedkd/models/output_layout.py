@@ -1,7 +1,5 @@
 """The arrangement of class and subclass logits in a classifier's outputs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Tell the models that run the user's own code from those that fedkd's settings describe."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ A saved model holds no code, so the rule must be linear in the penultimate featu
 the output layer itself. Loading, calibration and export therefore need not know about it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Loading of batches ahead of time, and copies that do not make the host wait for a GPU."""
 
-from __future__ import annotations
-
 import multiprocessing
 import sys
 import time

@@ -5,8 +5,6 @@ Weights can amplify that until it decides the prediction. Removing one record, w
 ones, would then change all of their terms in a sum, and no clipping would bound the sensitivity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

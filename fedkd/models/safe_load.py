@@ -7,8 +7,6 @@ Of a LoRA classifier, only the adapters and the head are sent. The receiver merg
 copy of the checkpoint, whose fingerprint is part of the architecture.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

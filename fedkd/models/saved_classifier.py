@@ -1,7 +1,5 @@
 """Loading of saved classifiers and their class names."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from typing import Any

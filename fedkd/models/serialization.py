@@ -1,7 +1,5 @@
 """Files of a saved model: ``fedkd.json`` metadata, safetensors weights and the model card."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping, Sequence

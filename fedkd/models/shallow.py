@@ -1,7 +1,5 @@
 """Settings and protocols of models that are a few linear layers on frozen features."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import (

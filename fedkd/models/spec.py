@@ -1,7 +1,5 @@
 """The ``[teacher]`` and ``[student]`` tables, which name a model type and its settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import Field

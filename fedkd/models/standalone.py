@@ -1,7 +1,5 @@
 """Files and model card instructions for running a saved student without fedkd."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

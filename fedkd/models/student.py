@@ -1,7 +1,5 @@
 """The interface of a saved student, the same for classifiers and topic models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Protocol
 

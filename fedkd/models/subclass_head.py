@@ -1,7 +1,5 @@
 """Classifiers that predict within-class clusters (as in LELP) and sum them per class."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 A class that has gained an attribute adds it to old pickles in its ``__setstate__``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any

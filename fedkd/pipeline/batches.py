@@ -1,7 +1,5 @@
 """The minibatches that a step gets from ``site.model``, before and after the forward pass."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

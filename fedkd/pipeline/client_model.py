@@ -1,7 +1,5 @@
 """A client's own model, which the steps of an algorithm train and query from round to round."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager

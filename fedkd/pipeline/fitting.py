@@ -1,7 +1,5 @@
 """A student's model and data, and one fit with fixed hyperparameters."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Compute a teacher's embeddings or LELP pseudo-subclass probabilities."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -4,15 +4,13 @@ After validation, the student is matched to the soft labels that it selected. Wi
 it keeps the teachers' confidence, and only its intercepts follow the pooled class frequencies.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import cached_property
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.aggregation.ensemble import Ensemble, EnsembleT
+from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.instance_weights import (
     class_credibility,
     fit_instance_weights,
@@ -125,7 +123,9 @@ class Population:
         return PooledPrior(np.average(soft_labels, axis=0, weights=self.weights), "estimated")
 
 
-def add_class_prior(view: EnsembleT, clients: Ensemble, queries: Queries) -> EnsembleT:
+def add_class_prior[EnsembleT: Ensemble](
+    view: EnsembleT, clients: Ensemble, queries: Queries
+) -> EnsembleT:
     """Attach the class frequencies in the statistics, if there are any.
 
     Args:

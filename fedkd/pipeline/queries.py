@@ -1,7 +1,5 @@
 """The queries of a run, and warnings about synthetic ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median_low

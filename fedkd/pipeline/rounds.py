@@ -1,7 +1,5 @@
 """The students of an algorithm's rounds: how they are trained, and what is kept of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

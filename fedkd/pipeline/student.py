@@ -1,7 +1,5 @@
 """The last stages: tune a method, train one student on its targets and calibrate it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy

@@ -1,7 +1,5 @@
 """Format numbers, confidence intervals, byte counts and names for display."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 

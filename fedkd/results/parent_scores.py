@@ -1,7 +1,5 @@
 """The accuracy of a run's student beside that of the earlier one that it has updated."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean

@@ -4,8 +4,6 @@
 the server's own copies of the replies, so nothing here opens a client's directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read and flatten the scenario settings of runs."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path

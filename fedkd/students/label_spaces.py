@@ -1,7 +1,5 @@
 """Build the label spaces (classes and the ground cost between them) used in a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

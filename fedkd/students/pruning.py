@@ -5,8 +5,6 @@ needs only their predictions and, to recognize the steps that they were sent for
 deleted student's directory therefore keeps ``predictions.npz`` and a mark with that hash.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from weakref import WeakValueDictionary

@@ -6,8 +6,6 @@ is complete. So it never counts toward a quorum, a secure sum or the clients' no
 steps are the same as without it. It adds no DP noise, so no ε covers its samples.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Use the model trained on the server's labeled data as a teacher, warm start and baseline."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal

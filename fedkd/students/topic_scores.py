@@ -1,7 +1,5 @@
 """Score the topic models of a run, students and controls alike, on the server's documents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

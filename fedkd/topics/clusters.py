@@ -9,8 +9,6 @@ then only ever adds whole groups, so no combination of its sums can split one. W
 clusters instead would not help, since the difference of two large ones can be one document.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``[topics]`` table: the documents' words, their encoder and the topic models."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field

@@ -1,7 +1,5 @@
 """Turn documents into vectors of length 1, with a sentence encoder or with TF-IDF."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

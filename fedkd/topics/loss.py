@@ -7,8 +7,6 @@ nearly the same. And a label counts as one word, beside the dozens of real words
 default loss therefore sharpens the labels, and counts each as ``LABEL_LENGTH`` words.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch

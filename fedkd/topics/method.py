@@ -1,7 +1,5 @@
 """Configuration of the ``[[method]]`` tables in a topic modeling scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal, Self
 

@@ -1,7 +1,5 @@
 """Fixed-support Wasserstein barycenters of class distributions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Unregularized optimal transport with POT (Flamary et al., JMLR 2021), in float64 on the CPU."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Ground cost between classes for optimal transport (Bhardwaj et al., COLING 2022)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from importlib import import_module

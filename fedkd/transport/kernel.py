@@ -1,7 +1,5 @@
 """The Gibbs kernel exp(−C/ε) of a ground cost, precomputed for Sinkhorn (Cuturi, 2013)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import cached_property
 

@@ -7,8 +7,6 @@ Convention (Cuturi 2013; Peyré and Cuturi 2019, chapter 4; Feydy et al. 2019)::
 By the envelope theorem, ∂OT_ε/∂a is the dual potential f, so iterations are not unrolled.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Optimal transport losses, computed in closed form if possible and by Sinkhorn otherwise."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Self
 

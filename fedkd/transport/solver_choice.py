@@ -3,8 +3,6 @@
 ``fedkd check`` names the solver, so this module does not import PyTorch.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import numpy as np

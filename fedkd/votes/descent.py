@@ -4,8 +4,6 @@ It works in an orthonormal basis of the records' possible weights, whose size is
 query's *features* are its own weights in that basis.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

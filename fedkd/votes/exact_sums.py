@@ -9,8 +9,6 @@ others (see :mod:`fedkd.models.rowwise`). Here, nothing that BLAS computes is ev
 Arrays that are described as integers have the type float64, for which BLAS is fast.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

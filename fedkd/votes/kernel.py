@@ -1,7 +1,5 @@
 """The server's kernel model for votes on queries: its features, its start and its soft labels."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -17,8 +17,6 @@ Stages 3 and 4 use only public data and earlier releases, so they cost no privac
 constants were chosen with MiniLM on Banking77, M10, ATIS and Sentiment140.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

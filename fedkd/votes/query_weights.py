@@ -5,8 +5,6 @@ sample's weights must not depend on the other samples, even in their rounding, w
 server could amplify; see :mod:`fedkd.votes.exact_sums`.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections import Counter

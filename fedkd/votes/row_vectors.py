@@ -1,7 +1,5 @@
 """Encode a table's rows as vectors, from public facts alone: the schema and the queries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -13,8 +13,6 @@ All limits allow for the known noise. Their constants were chosen on eight table
 votes on texts, with clients that are alike, skewed, unequal, or the only ones with a class.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ which a student predicts the same class as the teachers' mean. It measures how w
 imitates the teachers, and not whether either is right.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

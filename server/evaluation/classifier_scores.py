@@ -5,8 +5,6 @@ baselines here are those that the server can compute, such as single teachers an
 Baselines that need private data are added later, by :mod:`fedkd.app.baselines`.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence

@@ -5,8 +5,6 @@ sums over its test samples, from whose total the metrics follow. These sums are 
 statistic, so differential privacy (DP) and secure aggregation apply to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@
 what depends on the rest of the scenario.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

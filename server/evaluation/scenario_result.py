@@ -5,8 +5,6 @@ its own, which is the same in any scenario, so that a simulation can cache it. T
 then takes in the rows of the others. That needs only their files.
 """
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

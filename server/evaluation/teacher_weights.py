@@ -5,8 +5,6 @@ most of its size. A record therefore has only the weights and limits, and the pa
 :mod:`fedkd.results.round_teachers` reads it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -9,8 +9,6 @@ A resumed run reads every finished step again, so the journal must keep them all
 large as a model, however, so :class:`UnreadParts` keeps only their total wherever that suffices.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace

@@ -7,8 +7,6 @@ so a resumed run must send the same bytes. Once no step of the schedule can read
 only its hash is kept.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext

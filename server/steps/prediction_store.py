@@ -5,8 +5,6 @@ Aggregation reads them through ``TeacherPredictions``. Probabilities that belong
 client, such as a secure sum, are stored under the pseudo-client ``sum``.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ to a client, so it stops the sum.
 :mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -10,8 +10,6 @@ This module decides who takes part and when it is safe to upload. The cryptograp
 :mod:`fedkd.federation.privacy.secure_aggregation` has the protocol and its security argument.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field

@@ -5,8 +5,6 @@ Clients that dropped out stay excluded, so that resuming produces the same stude
 :mod:`server.round_collector` writes the checkpoint once a round's replies are complete.
 """
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, field
 
@@ -93,7 +91,7 @@ def read_checkpoint(folder: RunDirectory, settings: ProtocolSettings) -> ClientR
         replies = settings.read(folder, sizes, checkpoint["teachers"])
         hashes = (replies.transfer.content_hash(), replies.test.content_hash())
         intact = hashes == (checkpoint["transfer"], checkpoint["test"])
-    except (OSError, ValueError):  # a file is missing or truncated
+    except OSError, ValueError:  # a file is missing or truncated
         intact = False
     if intact:
         return replies

@@ -8,8 +8,6 @@ Clients replay these releases at no cost, so the journal does not fix who took p
 has its checkpoint, a resumed run asks whoever is present for the chunks that are still missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """File utilities: atomic writes, JSON Lines, file names and locks."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

@@ -1,7 +1,5 @@
 """Runs, models, deployments and ledgers of another format version are rejected before parsing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

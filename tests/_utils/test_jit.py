@@ -1,7 +1,5 @@
 """JIT compilation with Numba."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """No library reports home because of fedkd. Nothing is sent: the HTTP clients are mocks."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

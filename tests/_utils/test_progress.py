@@ -1,7 +1,5 @@
 """Progress reporting: bars on terminals and rate-limited lines in log files."""
 
-from __future__ import annotations
-
 import errno
 import io
 from queue import SimpleQueue

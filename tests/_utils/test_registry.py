@@ -1,7 +1,5 @@
 """The registries of built-in methods, models and privacy mechanisms."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.federation.privacy.mechanisms import MECHANISMS

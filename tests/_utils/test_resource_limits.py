@@ -1,7 +1,5 @@
 """The limits that cgroups and the CPU affinity set, and Ray's use of them."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The public aggregation functions, compared with plain formulas, POT and a scenario."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tracemalloc

@@ -1,7 +1,5 @@
 """Teacher averaging, compared with float64 references for every encoding and chunk size."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args

@@ -1,7 +1,5 @@
 """Instance weights from open-set odds, on arrays and in a federation."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

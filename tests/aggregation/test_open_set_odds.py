@@ -1,7 +1,5 @@
 """A server that chooses the transfer set cannot find one person's name in ``open_set_odds``."""
 
-from __future__ import annotations
-
 import inspect
 import string
 

@@ -1,7 +1,5 @@
 """Prior correction."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd.aggregation.config import AggregationConfig

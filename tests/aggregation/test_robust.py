@@ -1,7 +1,5 @@
 """Robust aggregation: breakdown points, masking and outlier detection."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Formulas and invariants of the teacher weighting schemes."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Renamed copies of the built-in algorithms, and a small table on which to run them."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

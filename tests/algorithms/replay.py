@@ -1,7 +1,5 @@
 """Put the clients, queries and settings of a real run into a ``MemoryFederation``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

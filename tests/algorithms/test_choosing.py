@@ -1,7 +1,5 @@
 """One list, ``[[algorithm]]``, chooses and configures the algorithms."""
 
-from __future__ import annotations
-
 import math
 import tomllib
 from itertools import product

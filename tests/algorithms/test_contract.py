@@ -1,7 +1,5 @@
 """Correct algorithms pass ``check_algorithm``, and each of its checks can fail."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

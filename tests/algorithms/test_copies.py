@@ -1,7 +1,5 @@
 """Built-in algorithms are ordinary plugins: a renamed copy of each one gives the same result."""
 
-from __future__ import annotations
-
 import ast
 
 import pytest

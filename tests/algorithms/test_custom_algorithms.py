@@ -1,7 +1,5 @@
 """A one-file algorithm without a student runs in a simulation, or is refused before any work."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

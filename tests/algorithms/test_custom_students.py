@@ -1,7 +1,5 @@
 """A custom algorithm trains the global student on the soft labels that its own steps produce."""
 
-from __future__ import annotations
-
 from html import unescape
 
 import numpy as np

@@ -1,7 +1,5 @@
 """What a plugin changes either takes effect, or fails at once."""
 
-from __future__ import annotations
-
 import threading
 from functools import cached_property
 from typing import Literal

@@ -1,7 +1,5 @@
 """On the same data, the tests' ``MemoryFederation`` gives the results of the real runtime."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

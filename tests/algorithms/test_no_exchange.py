@@ -1,7 +1,5 @@
 """The control `no-exchange` trains exactly as FD does, and nothing leaves or reaches a client."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

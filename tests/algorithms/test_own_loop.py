@@ -1,7 +1,5 @@
 """A step trains ``site.model`` in plain PyTorch, and says how the saved model predicts."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Per-client inputs and prediction rules: a toy, KT-pFL, FedTGP and FedProto."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A step's sums arrive with the precision that the reference promises, or are refused."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """Any algorithm can hand its teachers' outputs to any method."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

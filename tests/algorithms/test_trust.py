@@ -1,7 +1,5 @@
 """A plugin has the interface of the built-in algorithms, but inherits none of their trust."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import wraps
 

@@ -1,7 +1,5 @@
 """Tests of the privacy attacks on synthetic data with and without leakage."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests of attack metrics: AUC, TPR at low FPR, confidence intervals and epsilon bounds."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The release's command resumes, replaces stale records, and never shows releases together."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

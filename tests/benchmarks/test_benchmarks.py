@@ -1,7 +1,5 @@
 """Benchmarks time fairly, and agree with the published pages."""
 
-from __future__ import annotations
-
 import os
 import re
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The benchmark compares all models fairly, and on the same data."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

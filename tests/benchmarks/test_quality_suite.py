@@ -1,7 +1,5 @@
 """The quality suite scores correctly, notices a regression and stores what it compares with."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """The speed benchmarks measure defaults, treat the peers fairly, and resume."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Plugins that exchange something as large as a model in every round."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import numpy as np

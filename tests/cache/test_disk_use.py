@@ -1,7 +1,5 @@
 """Runs delete the models of past rounds, also from the cache, and still resume exactly."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

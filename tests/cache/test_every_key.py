@@ -4,8 +4,6 @@ Cache keys cover all settings except a few listed ones. Those, and a sample of t
 tested. Run all keys with ``pytest tests/cache/test_every_key.py -m ""``.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A finished row is trained once, and never reused after a change that could affect it."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

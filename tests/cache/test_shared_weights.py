@@ -1,7 +1,5 @@
 """Equal weights are stored once, and sharing them lets no run or cache entry harm another."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

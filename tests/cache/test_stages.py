@@ -1,7 +1,5 @@
 """Tests of the stage cache: reuse, corruption, concurrency, changed code and deletion."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -1,7 +1,5 @@
 """Commands neither load nor import what their cached results make unnecessary."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

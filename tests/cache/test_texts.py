@@ -1,7 +1,5 @@
 """Tests of the per-text cache: keys, bulk reads and concurrent workers."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tiny scenarios on local files, and a comparison of everything that a run produces."""
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import deepcopy
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One positive class for thresholds, coefficients, metrics and reports."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

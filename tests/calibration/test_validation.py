@@ -1,7 +1,5 @@
 """Selecting and calibrating a blend of two students from the clients' additive sums."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 import numpy as np

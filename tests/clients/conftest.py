@@ -1,7 +1,5 @@
 """Fixtures that send individual requests to a simulated or deployed client."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Clients drop out after sharing their secrets, so their masks must be reconstructed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The configuration and files of a simulated client."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import asdict
 from pathlib import Path

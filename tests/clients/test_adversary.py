@@ -1,7 +1,5 @@
 """Tests for the poisoning attacks of simulated adversarial clients."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """A client's checks of requests from a hostile server in anchored rounds."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

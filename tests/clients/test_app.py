@@ -1,7 +1,5 @@
 """Tests for request dispatch, error replies and fault injection in the Flower client app."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the privacy budget that all runs of a deployed client share."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

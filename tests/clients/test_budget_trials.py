@@ -3,8 +3,6 @@
 Trials fork this process to avoid import time, so each takes milliseconds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

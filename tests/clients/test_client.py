@@ -1,7 +1,5 @@
 """Tests for a classification client's predictions, bias vectors and follow-up queries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace

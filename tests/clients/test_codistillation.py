@@ -1,7 +1,5 @@
 """Tests for co-distilling a client's teacher from the server's consensus soft labels."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

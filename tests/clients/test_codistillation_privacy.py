@@ -1,7 +1,5 @@
 """Tests that a server cannot use co-distillation to bypass a client's privacy policy."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from safetensors.numpy import load_file

@@ -1,7 +1,5 @@
 """The gate refuses whatever is undeclared or uncovered, before it is sent or charged."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord

@@ -1,7 +1,5 @@
 """Tests for privacy policy enforcement and accounting on a client's replies."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

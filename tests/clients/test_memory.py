@@ -1,7 +1,5 @@
 """Tests for memory leaks when several clients run in one process."""
 
-from __future__ import annotations
-
 import gc
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The key of the noise that hides small counts without DP."""
 
-from __future__ import annotations
-
 import base64
 import stat
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for clients with a pretrained teacher."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for pretraining a client's teacher on labeled data from the server."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

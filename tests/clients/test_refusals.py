@@ -1,7 +1,5 @@
 """Tests that a deployed client's refusals do not leak private data."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Tests for the clients' defenses against a malicious server in secure aggregation."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Seeded noise follows from the seed, client, step and round. Deployed noise does not."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass, replace
 from functools import partial
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Tests for receiving an untrusted student model and evaluating it on a client."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 from functools import partial

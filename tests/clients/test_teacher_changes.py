@@ -1,7 +1,5 @@
 """Tests for privacy accounting and cache invalidation after a teacher or policy changes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import RecordDict
@@ -62,7 +60,7 @@ def test_retrained_teacher_spends_budget_even_if_predictions_are_unchanged(deplo
     remove_teacher(client_dir)
     rows = {name: column[1:] for name, column in read_rows(client_dir / "private.jsonl").items()}
     write_rows(client_dir / "private.jsonl", rows)
-    assert any(map(int.__eq__, first, predict_individually()))
+    assert any(map(int.__eq__, first, predict_individually(), strict=True))
     assert len(events(deployed)) == 20 and None not in events(deployed)
 
 

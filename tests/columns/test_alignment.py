@@ -1,7 +1,5 @@
 """Tests that class-indexed arguments are matched by name, and costs read as [true, predicted]."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

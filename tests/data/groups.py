@@ -1,7 +1,5 @@
 """A scenario on a table with several records per person."""
 
-from __future__ import annotations
-
 from fedkd.app.scenario.load import parse_scenario
 
 

@@ -1,7 +1,5 @@
 """Generated labeled texts, and their split into transfer and private samples."""
 
-from __future__ import annotations
-
 import numpy as np
 from hypothesis import strategies as st
 

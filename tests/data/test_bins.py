@@ -1,7 +1,5 @@
 """Continuous targets: bins, expected values and regression metrics."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """Dataset recipes: downloads from a loopback server, conversion and the bundled scenarios."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Class names are read as the same words in all their usual spellings."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.data.class_names import names_as_words

@@ -1,7 +1,5 @@
 """Conversion of raw labels to class names."""
 
-from __future__ import annotations
-
 import math
 from decimal import Decimal
 from typing import Any

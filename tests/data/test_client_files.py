@@ -1,7 +1,5 @@
 """One data file per client, in scenarios and in ``fedkd init``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Copies and near copies stay on one side of a split, and under DP no row moves another."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Fuzz tests for the JSON Lines and Parquet readers."""
 
-from __future__ import annotations
-
 import json
 import random
 from datetime import date

@@ -1,7 +1,5 @@
 """``data.group_column``, and equal table rows of different people."""
 
-from __future__ import annotations
-
 import json
 from itertools import combinations
 

@@ -1,7 +1,5 @@
 """Columns that give the label away and codes for "missing", by every entry point."""
 
-from __future__ import annotations
-
 import warnings
 from dataclasses import replace
 

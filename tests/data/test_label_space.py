@@ -1,7 +1,5 @@
 """Ground cost construction and validation for each label geometry."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Equivalence with the partitioners of flwr-datasets, which is too slow to import at run time."""
 
-from __future__ import annotations
-
 import warnings
 from typing import Any
 
@@ -64,5 +62,5 @@ def from_flower(
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             return [sorted(partitioner.load_partition(client)["row"]) for client in range(count)]
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         return None

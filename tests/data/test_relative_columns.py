@@ -1,7 +1,5 @@
 """Columns that are declared relative to a nearly equal one: drafts, validation and conversion."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """The data schema as a library: its JSON, drafting, and application to tables."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pyarrow as pa

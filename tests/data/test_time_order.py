@@ -1,7 +1,5 @@
 """Samples in time order are recognized, and split in contiguous blocks."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

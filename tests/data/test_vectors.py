@@ -1,7 +1,5 @@
 """Synthetic vector datasets and NPZ files."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from sklearn.datasets import load_digits

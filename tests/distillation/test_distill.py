@@ -1,7 +1,5 @@
 """``fedkd.distill`` with every type of teacher, transfer set and student."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import numpy as np

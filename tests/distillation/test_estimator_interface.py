@@ -1,7 +1,5 @@
 """Students as scikit-learn classifiers, and scikit-learn estimators as students."""
 
-from __future__ import annotations
-
 import pickle
 import warnings
 from unittest.mock import patch

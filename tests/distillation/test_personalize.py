@@ -1,7 +1,5 @@
 """Personalization from Python, in simulations and in a deployed client's directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

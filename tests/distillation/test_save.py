@@ -1,7 +1,5 @@
 """Saving the student of a run in another directory."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

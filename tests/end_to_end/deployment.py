@@ -1,7 +1,5 @@
 """A loopback deployment for tests, with TLS and node authentication."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable, Iterator

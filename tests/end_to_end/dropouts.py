@@ -1,7 +1,5 @@
 """Clients that drop out in the middle of a protocol."""
 
-from __future__ import annotations
-
 from clients.app import app as client_app
 from clients.simulation.faults import ClientCrashError
 from tests.federation.step_requests import request_stage

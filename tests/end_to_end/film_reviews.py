@@ -1,7 +1,5 @@
 """Generated film reviews that a pretrained encoder can classify."""
 
-from __future__ import annotations
-
 import numpy as np
 
 ADJECTIVES = (("dull", "sad", "ugly", "slow"), ("lovely", "bright", "witty", "warm"))

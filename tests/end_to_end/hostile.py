@@ -1,7 +1,5 @@
 """Malformed and malicious replies, and a ClientApp that sends them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import Any

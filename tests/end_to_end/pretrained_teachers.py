@@ -4,8 +4,6 @@ The teachers are a saved fedkd model, a Transformers model with different class 
 functions, of which one abstains on some texts, and a bag-of-words model trained during the run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 Use it inside ``private_ray``, whose token the nodes and the test then share.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

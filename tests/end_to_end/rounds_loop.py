@@ -1,7 +1,5 @@
 """A single-process reference implementation of FedMD, the oracle for multi-round runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A small, fast scenario and helpers for end-to-end tests."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """End-to-end tests of outlier detection and robust aggregation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -3,8 +3,6 @@
 Every record has canaries: values that no other record has, and that must never cross the wire.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache

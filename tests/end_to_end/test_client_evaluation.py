@@ -1,7 +1,5 @@
 """End-to-end tests of federated evaluation of the student on the clients' local test sets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

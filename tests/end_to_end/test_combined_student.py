@@ -1,7 +1,5 @@
 """A student that reads both words and a frozen encoder, on every route."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 import tomllib

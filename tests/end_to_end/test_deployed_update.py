@@ -1,7 +1,5 @@
 """A running federation gains a site with a new class, as its simulation did before."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

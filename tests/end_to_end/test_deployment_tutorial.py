@@ -3,8 +3,6 @@
 A soak test in ``test_wheel.py`` also runs it from the wheel, with a network namespace per machine.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Tests that a scenario and seed give bit-identical results."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """End-to-end tests of quantized prediction encodings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Every built-in method gives the same student in a scenario and in ``distill``."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A missing extra is named before any training or approval, and other features work without it."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

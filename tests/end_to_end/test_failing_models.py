@@ -1,7 +1,5 @@
 """A simulation stops if a model diverges or no client can use it. A deployed client hides both."""
 
-from __future__ import annotations
-
 import pytest
 
 import fedkd

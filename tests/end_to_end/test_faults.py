@@ -1,7 +1,5 @@
 """End-to-end tests of retries and the quorum when a client sends invalid predictions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Running a scenario through the run configuration of ``flwr run .``."""
 
-from __future__ import annotations
-
 import json
 import os
 import tomllib

@@ -1,7 +1,5 @@
 """Retries of the GPU pool, against a stand-in for Ray whose failures the test decides."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from types import SimpleNamespace
 

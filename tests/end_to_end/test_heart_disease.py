@@ -1,7 +1,5 @@
 """The four-hospital tutorial, from ``init`` to a running deployment, on generated patients."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that malicious replies have no more effect than the sender dropping out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """One client puts markup into each string of its real replies, and nobody may be shown it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -4,8 +4,6 @@ The samples are chosen to tempt a model into learning from its batch. The texts 
 differ in length, the rows have gaps and unseen categories, and the images differ in brightness.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

@@ -5,8 +5,6 @@ for the table. A simulation derives each client's noise from the seed, and the F
 same keys. ``fedkd.distill`` has no rounds, so it is compared with a one-shot run.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

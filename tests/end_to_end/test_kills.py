@@ -1,7 +1,5 @@
 """Tests that an interrupted run resumes to a bit-identical result."""
 
-from __future__ import annotations
-
 import errno
 import signal
 import subprocess

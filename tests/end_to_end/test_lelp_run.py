@@ -1,7 +1,5 @@
 """End-to-end tests of LELP (subclass distillation) and embedding-based methods."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Whole runs of linear votes on a tiny frozen encoder, and the advice that leads to them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import dp_accounting

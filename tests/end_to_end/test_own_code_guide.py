@@ -1,7 +1,5 @@
 """Run the Python blocks of ``docs/own-code.md``."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from itertools import product

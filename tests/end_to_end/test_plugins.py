@@ -1,7 +1,5 @@
 """Custom methods, privacy mechanisms and models, loaded from files or entry points."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

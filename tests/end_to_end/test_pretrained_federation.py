@@ -1,7 +1,5 @@
 """End-to-end tests of pretrained teachers on all backends and during an outage."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """End-to-end tests of pretraining teachers on labeled server data, as in FedMD."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """End-to-end tests of privacy budgets, mechanisms, ledgers and privacy sweeps."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

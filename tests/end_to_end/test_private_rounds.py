@@ -1,7 +1,5 @@
 """Simulated runs in which private votes share the DP budget of the statistics."""
 
-from __future__ import annotations
-
 import dp_accounting
 import numpy as np
 import pytest

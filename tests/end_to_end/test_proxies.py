@@ -1,7 +1,5 @@
 """A live job under DP, whose sites reach the server through real tinyproxy and nginx."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A table's records vote on its public rows, if every client allows that."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.results.seed_result import read_result

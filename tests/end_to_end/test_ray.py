@@ -1,7 +1,5 @@
 """A private Ray instance: equivalence with the inline backend, failures and cleanup."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Three Ray nodes without a shared disk: a head without resources, and two workers with a GPU."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
@@ -372,7 +370,7 @@ def test_seeds_overlap_and_resume_after_a_node_dies_mid_epoch(device, cluster, o
         killer = threads.submit(kill_when_both_students_are_in_their_second_epoch)
         actual = run_scenario(remote).seeds
     killer.result()
-    assert len(cluster.nodes) == 2 and all(map(same_result, expected, actual))
+    assert len(cluster.nodes) == 2 and all(map(same_result, expected, actual, strict=True))
     assert sum(steps().values()) == uninterrupted.stat().st_size + 2  # only steps 4 and 5 repeat
 
 

@@ -1,7 +1,5 @@
 """Long-lived workers on a local Ray instance with two logical GPUs and two cores."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

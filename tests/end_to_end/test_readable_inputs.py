@@ -1,7 +1,5 @@
 """Ordinary inputs are read as they were meant, or refused with advice that works."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

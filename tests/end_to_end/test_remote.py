@@ -1,7 +1,5 @@
 """Jobs, outages and monitoring on one loopback deployment, which the tests share in order."""
 
-from __future__ import annotations
-
 import select
 import shutil
 import socket

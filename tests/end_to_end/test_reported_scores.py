@@ -1,7 +1,5 @@
 """A reported score is the one that ``predict`` gives on the same rows, on every route."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """End-to-end tests of multi-round co-distillation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

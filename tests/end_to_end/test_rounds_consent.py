@@ -1,7 +1,5 @@
 """A multi-round run in which one client declines co-distillation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that seeded fault injection never loses, duplicates or corrupts an accepted release."""
 
-from __future__ import annotations
-
 import shutil
 from collections import Counter
 from collections.abc import Iterable

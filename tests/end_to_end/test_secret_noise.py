@@ -1,7 +1,5 @@
 """A simulation's DP noise is secret, unless `run.seeded_noise` gives up the guarantee."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Secure aggregation with rounds and a server teacher, against unmasked runs."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """End-to-end tests of secure aggregation: correctness, confidentiality and client dropout."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """End-to-end tests of runs in which the server has labeled data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

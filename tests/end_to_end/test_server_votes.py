@@ -1,7 +1,5 @@
 """Under DP, the server's labeled data are one more site, which changes nothing for the clients."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tiny cohorts run the rounds, and send no statistics where those would be noise."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """A default run without public data or DP, in which one site has three ill patients."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """End-to-end tests of heterogeneous teachers, degenerate clients and invalid scenarios."""
 
-from __future__ import annotations
-
 import csv
 import shutil
 from collections import Counter

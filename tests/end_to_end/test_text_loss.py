@@ -1,7 +1,5 @@
 """Tests of default length limits and of the text loss that ``check`` reports."""
 
-from __future__ import annotations
-
 import shutil
 import warnings
 from string import ascii_lowercase

@@ -1,7 +1,5 @@
 """The contents of the built wheel and end-to-end runs from it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Rounds and labeled server data in runs that have no test set."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

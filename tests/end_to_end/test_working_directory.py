@@ -1,7 +1,5 @@
 """Results and imports do not depend on the working directory."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Raw requests for an algorithm's inputs and steps. No other test spells out their format."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A student's privacy statement covers the runs that it descends from."""
 
-from __future__ import annotations
-
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 

@@ -1,7 +1,5 @@
 """An algorithm gets the clients that it asks for, and FD is right when some miss a round."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

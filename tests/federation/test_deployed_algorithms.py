@@ -1,7 +1,5 @@
 """Deployed clients approve a custom algorithm's steps, and serve a hostile server nothing else."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

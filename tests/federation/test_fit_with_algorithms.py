@@ -1,7 +1,5 @@
 """``fit`` infers no setting that a custom algorithm would refuse."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

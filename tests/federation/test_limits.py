@@ -1,7 +1,5 @@
 """The limits that `check` and a client's review demand are enough for the whole run."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.app.run.run_files import prepare_run

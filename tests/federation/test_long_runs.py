@@ -1,7 +1,5 @@
 """A step does the same work however many rounds are scheduled, and however many came before it."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import numpy as np

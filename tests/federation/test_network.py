@@ -1,7 +1,5 @@
 """The choice of a proxy, and what a connection accepts from the proxies on its way."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import ssl

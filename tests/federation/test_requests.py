@@ -1,7 +1,5 @@
 """The request kinds shared by privacy policies, fault injection and ledgers."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 import pytest

@@ -1,7 +1,5 @@
 """Jobs and consent end with their protocol version. Students and spent budgets outlive it."""
 
-from __future__ import annotations
-
 import pytest
 from flwr.app import Context, RecordDict
 

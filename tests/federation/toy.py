@@ -1,7 +1,5 @@
 """Plugin algorithms that add integers, and helpers that simulate them."""
 
-from __future__ import annotations
-
 import cProfile
 import os
 from itertools import count

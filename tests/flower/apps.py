@@ -1,7 +1,5 @@
 """A user's Flower app with three skewed nodes, on an in-process grid."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 

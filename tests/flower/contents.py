@@ -1,7 +1,5 @@
 """Message contents of any size."""
 
-from __future__ import annotations
-
 import numpy as np
 from flwr.app import Array, ArrayRecord, RecordDict
 

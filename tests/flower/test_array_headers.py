@@ -1,7 +1,5 @@
 """An array's header cannot make its receiver allocate more than the message holds."""
 
-from __future__ import annotations
-
 import io
 import tracemalloc
 

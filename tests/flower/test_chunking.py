@@ -1,7 +1,5 @@
 """Round trips and size limits of inline and chunked messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Assumptions that the adapter makes about Flower's internals."""
 
-from __future__ import annotations
-
 import pkgutil
 from importlib import import_module
 

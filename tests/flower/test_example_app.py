@@ -1,7 +1,5 @@
 """The example app runs with `flwr run` on Flower's own executables."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Fault isolation between replies in the long-polling grid."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import httpx

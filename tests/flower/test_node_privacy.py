@@ -1,7 +1,5 @@
 """A node in a user's Flower app keeps its policy, budget and secrets against a hostile server."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tomllib

@@ -1,7 +1,5 @@
 """A user's Flower app runs the models, queries and algorithms of a deployment."""
 
-from __future__ import annotations
-
 import shutil
 from copy import deepcopy
 

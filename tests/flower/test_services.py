@@ -1,7 +1,5 @@
 """The server and client services over TLS, in one process and with a client that only echoes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

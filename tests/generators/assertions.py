@@ -1,7 +1,5 @@
 """Assertions that hold for every kind of generator."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd.generators import SENSITIVITY, load_generator

@@ -13,8 +13,6 @@ An attacker who knows all other samples recovers the last one from any exact sum
 that, so it is not measured.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A small dataset for each kind of generator."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A generator fitted to the perturbed statistics of several sites."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd.generators import Generator, Perturbation

@@ -1,7 +1,5 @@
 """The posterior of class sizes under DP noise."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

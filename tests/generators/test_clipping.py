@@ -1,7 +1,5 @@
 """Clipping leaves honest clients alone, whatever their sizes and classes, and bounds a liar."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Table generators fit the columns that real files have, and name those that they cannot."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from sklearn.metrics import log_loss, roc_auc_score

@@ -1,7 +1,5 @@
 """Posterior means of noisy counts."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import scipy

@@ -1,7 +1,5 @@
 """Queries that are drawn from a table's schema alone."""
 
-from __future__ import annotations
-
 import json
 import warnings
 

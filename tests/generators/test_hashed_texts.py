@@ -1,7 +1,5 @@
 """Hashed word counts: their sensitivity, the denoising, and pseudo-words that a student can use."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import example, given, settings

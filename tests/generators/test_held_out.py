@@ -1,7 +1,5 @@
 """The samples that a client holds out for validation, and the class sizes of the others."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The contract of every generator: sums, sensitivity, validity and safe serialization."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

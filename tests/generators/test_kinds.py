@@ -1,7 +1,5 @@
 """Each generator against the distribution that it was fitted to, and against scikit-learn."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from sklearn.discriminant_analysis import LinearDiscriminantAnalysis

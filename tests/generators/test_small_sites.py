@@ -1,7 +1,5 @@
 """The generator depends on the rows, not on how many sites hold them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score

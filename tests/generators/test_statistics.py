@@ -1,7 +1,5 @@
 """The generators' statistics as releases: plans from an untrusted server, and people as units."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Every column of a wide or sparse table takes part in the statistics and in the queries."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Helpers for the tests that are marked ``gpu``. They work on a real GPU and on its stand-in."""
 
-from __future__ import annotations
-
 import gc
 from collections import Counter
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The stand-in must be loaded before PyTorch and cannot be unloaded. So the first 
 starts pytest on all that are selected in that file, and each then reports its own outcome.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Whole jobs on a GPU, which must give the predictions of the CPU and free its memory."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """A model is on the GPU while it computes, and neither before nor after."""
 
-from __future__ import annotations
-
 import pickle
 from collections import Counter
 from contextlib import ExitStack, nullcontext

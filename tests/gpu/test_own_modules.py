@@ -1,7 +1,5 @@
 """What works in a plain loop on the GPU works in fedkd. These tests leave bfloat16 on."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Controls: the device of the tests rejects what CUDA rejects, and stays in its own process."""
 
-from __future__ import annotations
-
 import pickle
 from types import SimpleNamespace
 

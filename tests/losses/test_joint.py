@@ -1,7 +1,5 @@
 """Gradient and numerical stability of the joint LELP loss."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

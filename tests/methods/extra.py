@@ -1,7 +1,5 @@
 """The example plugin ``extra_methods.py`` as a module, without registering its methods."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from pathlib import Path

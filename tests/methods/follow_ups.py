@@ -1,7 +1,5 @@
 """Random replies to follow-up queries, for tests without clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Training with the student on a different device than the targets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """DKD and DIST losses for binary and multiclass problems."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

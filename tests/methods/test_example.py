@@ -1,7 +1,5 @@
 """Executes the custom method example in the docstring of ``fedkd.methods.base``."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

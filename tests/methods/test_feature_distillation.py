@@ -1,7 +1,5 @@
 """Feature distillation losses and methods: FitNet, VID, RKD and CRD."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """KNOT against closed forms, independent computations and the published code."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Targets and losses of LELP, and their relation to vanilla KD."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

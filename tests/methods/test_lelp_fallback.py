@@ -1,7 +1,5 @@
 """LELP delivers the student of plain distillation where its subclasses do not help."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

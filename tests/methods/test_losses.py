@@ -1,7 +1,5 @@
 """Targets and losses of the methods, compared with direct reference computations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from tempfile import TemporaryFile
 from typing import Any

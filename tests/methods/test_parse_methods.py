@@ -1,7 +1,5 @@
 """Parsing and validation of ``[[method]]`` tables."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Hyperparameter selection on held-out transfer samples, and the checks after training."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

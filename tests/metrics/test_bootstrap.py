@@ -1,7 +1,5 @@
 """Bayesian bootstrap over test samples."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Confidence intervals and paired tests over seeds, compared with SciPy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Metrics compared with scikit-learn and hand-computed values, and their invariances."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

@@ -1,7 +1,5 @@
 """Sharpening probabilities to match a target mean entropy."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

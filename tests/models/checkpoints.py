@@ -1,7 +1,5 @@
 """Tiny checkpoints of the model families, with or without a sentence encoder's pooling."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import transformers as hf

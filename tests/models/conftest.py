@@ -1,7 +1,5 @@
 """Synthetic texts and tiny models for the model, teacher and training tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

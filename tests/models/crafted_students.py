@@ -1,7 +1,5 @@
 """Saved students with mutated files. As a script, it loads many and must neither crash nor hang."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

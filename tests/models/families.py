@@ -1,7 +1,5 @@
 """Tiny configurations of Transformers model families."""
 
-from __future__ import annotations
-
 from typing import Any
 
 BASE_CONFIG = {

@@ -1,7 +1,5 @@
 """A reference implementation of the n-grams of bag-of-words models."""
 
-from __future__ import annotations
-
 import re
 
 from sklearn.feature_extraction.text import HashingVectorizer

@@ -1,7 +1,5 @@
 """Small modules as users write them, and samples for them."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import nn

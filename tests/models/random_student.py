@@ -1,7 +1,5 @@
 """Standalone students with random weights."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """Unlisted module types, options and files are refused before a library reads them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

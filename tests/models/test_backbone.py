@@ -1,7 +1,5 @@
 """Pretrained vision backbones, with Transformers' own preprocessing and pooling as the oracle."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch
@@ -37,8 +35,10 @@ def test_training_and_reloading(fine_tune, tmp_path):
     built = config.build(2, seed=0)
     trainer.fit(built, IMAGES, trainer.hard_label_loss(Y_TRUE), config, seed=0)
     trained = (built.module[0] if fine_tune else built.backbone).model
-    assert all(map(torch.equal, trained.parameters(), original.parameters())) != fine_tune
-    assert all(map(torch.equal, trained.buffers(), original.buffers()))
+    assert (
+        all(map(torch.equal, trained.parameters(), original.parameters(), strict=True)) != fine_tune
+    )
+    assert all(map(torch.equal, trained.buffers(), original.buffers(), strict=True))
     probs = trainer.predict_proba(built, IMAGES)
     assert (probs.argmax(axis=1) == Y_TRUE).all()
     built.save(folder := tmp_path / "saved", ["gray", "red"])

@@ -1,7 +1,5 @@
 """Tests of the bag-of-words classifier and its TF-IDF features."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A checkpoint is identified by the files that determine its outputs, with any library."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

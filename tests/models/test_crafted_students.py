@@ -1,7 +1,5 @@
 """A saved student is untrusted: loading it gives a working model or an error, never a crash."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Common tests for all classifier types."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from copy import deepcopy

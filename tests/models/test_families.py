@@ -1,7 +1,5 @@
 """Compatibility tests for Transformers architectures, using tiny random models."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Downloads from the Hub, revisions, outages, and saved models whose checkpoint's owner pushes."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

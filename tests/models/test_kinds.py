@@ -1,7 +1,5 @@
 """Tests of the model registry, model configuration and model plugins."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

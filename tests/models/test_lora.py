@@ -1,7 +1,5 @@
 """A LoRA student travels as its adapters and head, and is rebuilt exactly from the checkpoint."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest import mock

@@ -1,7 +1,5 @@
 """Tests of the MLP, subclass heads and penultimate-layer embeddings."""
 
-from __future__ import annotations
-
 from functools import cache
 from pathlib import Path
 

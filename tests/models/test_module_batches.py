@@ -1,7 +1,5 @@
 """A user's module never gets more samples at once than its ``batch_size``."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

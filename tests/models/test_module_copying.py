@@ -1,7 +1,5 @@
 """A copy of a user's module is independent of the original, or the module is refused."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import re

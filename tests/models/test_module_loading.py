@@ -1,7 +1,5 @@
 """A user's module computes the same outputs after loading, or is refused."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """Training changes every trainable layer of a user's module, and no frozen one."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import partial
 from types import MethodType

@@ -1,7 +1,5 @@
 """Tests of hashed n-gram counts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """No architecture downloads a kernel, or anything else, while it loads."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests of exporting students to ONNX."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

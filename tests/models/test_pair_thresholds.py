@@ -1,7 +1,5 @@
 """A text in several pairs is one person's, for word lists, statistics, teachers and queries."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Pretrained models give the outputs of Transformers, PEFT and sentence-transformers."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Background loading changes no result, and embedding does not wait for each batch."""
 
-from __future__ import annotations
-
 import io
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Compatibility tests for models saved by sentence-transformers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

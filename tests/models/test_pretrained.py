@@ -1,7 +1,5 @@
 """Tests of the transformer and encoder models and their tokenization."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from types import SimpleNamespace

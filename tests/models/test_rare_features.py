@@ -1,7 +1,5 @@
 """A model that is trained without rare features cannot depend on them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

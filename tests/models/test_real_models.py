@@ -1,7 +1,5 @@
 """Tests with real Hugging Face models, skipped if the Hub is unreachable."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A checkpoint's own code never runs, even if the user would agree to Transformers' prompt."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import read_json, write_json

@@ -1,7 +1,5 @@
 """Tests of rebuilding a student from its configuration and received weights."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest.mock import Mock

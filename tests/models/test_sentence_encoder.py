@@ -1,7 +1,5 @@
 """Tests of batch-invariant sentence embeddings and the embedding cache."""
 
-from __future__ import annotations
-
 from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests of a saved model's Hugging Face metadata and model card."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

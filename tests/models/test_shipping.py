@@ -1,7 +1,5 @@
 """A saved transformer predicts in Transformers as it does in fedkd, or does not load there."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

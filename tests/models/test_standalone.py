@@ -1,7 +1,5 @@
 """The documented examples reproduce a student's probabilities without fedkd."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

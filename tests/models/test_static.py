@@ -1,7 +1,5 @@
 """Tests of static embeddings in the model2vec and sentence-transformers formats."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

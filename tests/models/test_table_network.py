@@ -1,7 +1,5 @@
 """The default network for tables: its input layer, its two paths, and how it is saved."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

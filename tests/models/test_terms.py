@@ -1,7 +1,5 @@
 """The terms of a text, in every script, and what is left of a rare word."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tiny randomly initialized image models, and images for them."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 import transformers as hf

@@ -1,7 +1,5 @@
 """A tiny Model2Vec checkpoint with random vectors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Imitate a later release of Transformers."""
 
-from __future__ import annotations
-
 import transformers
 
 from fedkd.models.hf import old_fingerprints, sentence_encoder

@@ -1,7 +1,5 @@
 """A client's own model learns from labels, added losses and soft labels, but no rare words."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest.mock import Mock
 

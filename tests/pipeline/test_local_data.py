@@ -1,7 +1,5 @@
 """The safeguards without DP hold in each reply of anchored rounds, for each kind of teacher."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A request dispatcher connected to three scripted clients."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the server's checkpoint of client replies."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for request retries, refusals, quorums and logging in the dispatcher."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import RecordDict

@@ -1,7 +1,5 @@
 """Tests for warnings raised during distillation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

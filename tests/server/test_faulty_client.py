@@ -1,7 +1,5 @@
 """One client corrupts or drops messages of secure aggregation, which never falsifies the sum."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for client discovery and validation of reported metrics."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import write_json

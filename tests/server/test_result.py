@@ -1,7 +1,5 @@
 """Tests for building a run's result from its logs and files."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd.aggregation.config import AggregationOverride

@@ -1,7 +1,5 @@
 """Tests for the server's validation of secure aggregation replies."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests that reply signatures prevent client impersonation in a deployment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

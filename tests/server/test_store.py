@@ -1,7 +1,5 @@
 """Tests for the server's crash-safe storage of release chunks."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from pathlib import Path

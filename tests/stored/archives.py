@@ -1,7 +1,5 @@
 """The archives of stored data, and what both their writer and their tests need to open them."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Temporary copies of the stored data."""
 
-from __future__ import annotations
-
 import shutil
 from functools import cache
 

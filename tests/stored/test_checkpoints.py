@@ -1,7 +1,5 @@
 """Stored models find their pretrained model after library upgrades and its owner's pushes."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A saved model loads whole or not at all, whichever of its files is lost or cut off."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

@@ -1,7 +1,5 @@
 """What an earlier release stored can be the parent of a run."""
 
-from __future__ import annotations
-
 import pandas as pd
 import pytest
 

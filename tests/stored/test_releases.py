@@ -1,7 +1,5 @@
 """What users stored with each release opens, and gives the results that it gave then."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import tomllib

@@ -1,7 +1,5 @@
 """What a release stored for an update keeps its meaning: lineage, consent and spent budget."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.app.deploy import enrollment

@@ -4,8 +4,6 @@ Each part is an archive in ``tests/stored/VERSION``, beside a JSON file with wha
 computes from it. Never write a released version's files again: they stand for what users have.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

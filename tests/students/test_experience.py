@@ -1,7 +1,5 @@
 """The samples behind a student, and which of them a later job lacks."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.students.parent.experience import Experience

@@ -1,7 +1,5 @@
 """The labels of the samples that an update replays."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Shared fixtures for the topic model tests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

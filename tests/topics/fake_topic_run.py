@@ -1,7 +1,5 @@
 """Synthetic topic modeling results for report tests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fedkd._utils.files import write_json

@@ -1,7 +1,5 @@
 """Ask one topic modeling client as a server would, but with any inputs and in any order."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Small scenarios of both topic algorithms, for end-to-end tests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

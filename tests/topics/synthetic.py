@@ -1,7 +1,5 @@
 """Synthetic documents and architectures for topic model tests."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Unusual documents give topics, and bad settings a refusal whose advice works."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """Footers and forms do not become topics, and nothing of them leaves their site."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Topic simulations with one file of raw texts per client."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Groups of documents, k-means on their sums, and what a server can learn from those sums."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import combinations, pairwise
 from math import log

@@ -1,7 +1,5 @@
 """Tests for NPMI and C_V coherence against gensim and a naive implementation."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for loading, preprocessing and splitting topic corpora."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

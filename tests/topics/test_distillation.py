@@ -1,7 +1,5 @@
 """The soft labels of topic distillation: routing, weights by size, and a single teacher."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import numpy as np

@@ -1,7 +1,5 @@
 """``fedkd.fit(sites, topics=...)`` and ``fedkd init --topics``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

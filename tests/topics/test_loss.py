@@ -1,7 +1,5 @@
 """The student's losses equal their formulas, computed with ``torch.distributions``."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.distributions import Normal, kl_divergence

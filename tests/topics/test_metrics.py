@@ -1,7 +1,5 @@
 """The scores of topics and of topic proportions, against values computed by hand."""
 
-from __future__ import annotations
-
 from math import log
 
 import numpy as np

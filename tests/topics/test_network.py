@@ -1,7 +1,5 @@
 """Tests for the neural topic model's architecture and training."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Tests for the HTML report on topic models."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

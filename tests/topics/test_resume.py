@@ -3,8 +3,6 @@
 ``tests/algorithms/test_contract.py`` also interrupts every step, and runs both algorithms on Ray.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.results.seed_result import read_result

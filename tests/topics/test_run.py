@@ -1,7 +1,5 @@
 """End-to-end tests of both topic algorithms: their messages, results and encoders."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A topic scenario has its own class, without the keys of classification."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

@@ -1,7 +1,5 @@
 """A trained topic model on raw texts, and its files."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The words of documents, their way to the server, and the selection of a vocabulary."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

@@ -6,8 +6,6 @@ symmetric averaged update per ε, halving from the diameter to the blur, then on
 cost, so it only serves as an oracle for the published results.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import Tensor

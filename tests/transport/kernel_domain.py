@@ -1,7 +1,5 @@
 """Kernel-domain Sinkhorn in PyTorch, as a reference for the compiled solver."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 

@@ -1,7 +1,5 @@
 """Log-domain Sinkhorn in float64, as a reference for the compiled stabilized solver."""
 
-from __future__ import annotations
-
 import math
 
 import torch

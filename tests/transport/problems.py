@@ -1,7 +1,5 @@
 """A Hypothesis strategy for optimal transport problems."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from hypothesis import strategies as st

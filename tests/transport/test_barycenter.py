@@ -1,7 +1,5 @@
 """Wasserstein barycenters: comparison with POT, limiting cases and convergence."""
 
-from __future__ import annotations
-
 import numpy as np
 import ot
 import pytest

@@ -1,7 +1,5 @@
 """Property-based tests of the Sinkhorn divergence and Wasserstein barycenters."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

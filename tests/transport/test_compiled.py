@@ -1,7 +1,5 @@
 """The compiled Sinkhorn solver: determinism and agreement with the PyTorch solver."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

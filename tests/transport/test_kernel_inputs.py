@@ -1,7 +1,5 @@
 """Inputs that would make a Numba kernel access memory out of bounds are rejected."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Sinkhorn solver: input validation, edge cases and memory use of the backward pass."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Automatic solver selection and exactness of the closed-form solvers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The stabilized compiled Sinkhorn solver for small ε."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """Property-based tests of entropic optimal transport."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import numpy as np

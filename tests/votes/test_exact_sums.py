@@ -1,7 +1,5 @@
 """Attacks on the proof that one record changes the exact sum of votes by at most its bound."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import numpy as np

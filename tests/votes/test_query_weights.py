@@ -1,7 +1,5 @@
 """The features of a table's rows, and the weights of its columns."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy.special import softmax

@@ -1,7 +1,5 @@
 """No single client can ruin the votes, and honest ones keep their whole weight."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The features of ``features.toml``, and the sizes of their inputs."""
 
-from __future__ import annotations
-
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,8 +1,6 @@
 """Each feature's job with plain libraries on pooled data. Nothing here imports fedkd."""
 
 # ruff: noqa: PLC0415  # A floor's time includes its own imports, and no others.
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

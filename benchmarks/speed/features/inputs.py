@@ -1,7 +1,5 @@
 """Write the features' inputs: a generated table, news from AG News, and scikit-learn's digits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

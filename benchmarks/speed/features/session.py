@@ -1,7 +1,5 @@
 """Run the features' jobs in turns, and keep each measurement so that a later call resumes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field

@@ -7,8 +7,6 @@ test set and are not timed, which favors them.
 pfl pins an old dp-accounting, so run ``pip install --no-deps pfl prv-accountant``.
 """
 
-from __future__ import annotations
-
 import argparse
 import shlex
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Flower's stock FedAvg simulation, on Ray."""
 
-from __future__ import annotations
-
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp

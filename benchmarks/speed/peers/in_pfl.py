@@ -1,7 +1,5 @@
 """FedAvg in pfl-research, as one worker. :mod:`.pfl_workers` starts them."""
 
-from __future__ import annotations
-
 import torch
 from pfl.aggregate.simulate import SimulatedBackend
 from pfl.aggregate.weighting import WeightByDatapoints

@@ -4,8 +4,6 @@
 """
 
 # ruff: noqa: PLC0415  # All workers import at the same time.
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

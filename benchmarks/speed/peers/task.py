@@ -4,8 +4,6 @@ Tables get an MLP as large as fedkd's student, and texts a linear model on hashe
 Each client trains for one epoch per round, in the order of its file, so that all peers agree.
 """
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

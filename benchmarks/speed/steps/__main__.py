@@ -5,8 +5,6 @@ https://github.com/TsingZ0/HtFLlib, whose client and aggregation run unchanged. 
 same images, batches and initial weights. Neither evaluates during the timed rounds.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

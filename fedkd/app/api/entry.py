@@ -4,8 +4,6 @@ This module is quick to import. Each function first lets the workers' fork serve
 and only then does the same in this process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal

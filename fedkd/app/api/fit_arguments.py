@@ -1,7 +1,5 @@
 """Checks of the arguments of ``fedkd.fit``, and their names in messages."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Turn the ``parent`` of ``fedkd.fit`` into the path that a scenario names."""
 
-from __future__ import annotations
-
 from os import PathLike
 from pathlib import Path
 from tempfile import TemporaryDirectory

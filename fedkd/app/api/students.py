@@ -1,7 +1,5 @@
 """Load a trained student, without importing the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

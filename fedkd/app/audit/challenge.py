@@ -1,7 +1,5 @@
 """Sampling of class-matched members and non-members for membership inference."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

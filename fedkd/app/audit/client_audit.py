@@ -4,8 +4,6 @@ Client replicas in a temporary directory run the same code as real ones, but hav
 nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Plan and compute the statistics that a client would release for a trial's training set."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -69,7 +67,7 @@ class PlannedStatistic:
         shares: Iterable[SiteShare | None] = [None] * len(clients)
         if count > 1:
             shares = divide_noise(sizes, count).values()
-        parts = list(map(self.compute, clients, shares))
+        parts = list(map(self.compute, clients, shares, strict=True))
         rng = make_rng(self.config.seed, self.config.name, 0, "noise of a rehearsal")
         stddev = self.noise * SENSITIVITY
         return {n: rng.normal(sum(part[n] for part in parts), stddev) for n in self.kind.shapes}

@@ -1,7 +1,5 @@
 """Run membership inference attacks against every client's teacher."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -1,7 +1,5 @@
 """Query the teachers of a run, or of clients' replicas, on known members and non-members."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

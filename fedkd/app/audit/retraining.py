@@ -1,7 +1,5 @@
 """Run the attacks that need a reference model on the clients of a simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import replace

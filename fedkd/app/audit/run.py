@@ -7,8 +7,6 @@ directory and are never sent to the server. The attacks that train further model
 :mod:`fedkd.app.audit.retraining`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 They never see the private samples, so they serve as reference models for membership inference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Membership inference trials: a training set, candidates, and the data that the attacker has."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Score further predictions on the test samples of a completed run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 They need data that a real server never sees, so they are only computed in simulations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path

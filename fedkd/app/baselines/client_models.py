@@ -1,7 +1,5 @@
 """The models that a simulation's clients get back, and their accuracy on own and all test data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property

@@ -3,8 +3,6 @@
 Local training is simulated here, outside fedkd's ClientApp, which never sends weights.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -173,7 +171,7 @@ class FedAvgTrainer:
             logger.setLevel(logging.WARNING)
             for number in range(1, config.num_rounds + 1):
                 messages = list(strategy.configure_train(number, arrays, ConfigRecord(), grid))
-                replies = list(map(train, messages, self.shards))
+                replies = list(map(train, messages, self.shards, strict=True))
                 with np.errstate(all="ignore"):  # a trial may diverge
                     arrays = cast(ArrayRecord, strategy.aggregate_train(number, replies)[0])
                 optimizer.reset(arrays.to_torch_state_dict())

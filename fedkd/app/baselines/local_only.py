@@ -1,7 +1,5 @@
 """The ``local-only`` baseline: each client trains its own architecture on its own samples."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Train a baseline on true labels, and on a table choose its model by validation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path

@@ -4,8 +4,6 @@ They need the private documents, so only simulations have them. The same holds f
 students' topics, which are counted here so that no client has to release more.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read the order and dtypes of the columns that a user's own estimator expects."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import cast, get_args

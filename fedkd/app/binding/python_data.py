@@ -1,7 +1,5 @@
 """Replace the in-memory data in a scenario's tables by the paths of their snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path

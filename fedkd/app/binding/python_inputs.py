@@ -1,7 +1,5 @@
 """Convert the arguments of ``fedkd.run``, which may contain Python objects, to a scenario."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Convert the models that are passed from Python to the settings of a scenario."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import io

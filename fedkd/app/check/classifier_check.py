@@ -1,7 +1,5 @@
 """Dry run of a classification scenario: data sizes, communication, privacy and advice."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Say before a run what each student will learn from, in the words that its results will use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP

@@ -1,7 +1,5 @@
 """Validate and summarize a topic modeling scenario without running it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from fedkd.app.engines.placement import plan_placement

@@ -1,7 +1,5 @@
 """The ``fedkd deploy`` commands with which a client's operator decides on jobs and data."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

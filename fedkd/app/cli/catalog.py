@@ -1,7 +1,5 @@
 """``fedkd datasets`` and ``fedkd scenarios``: the named datasets and the bundled scenarios."""
 
-from __future__ import annotations
-
 import textwrap
 from typing import Annotated
 

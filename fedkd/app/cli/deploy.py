@@ -1,7 +1,5 @@
 """``fedkd deploy``: commands for multi-machine deployments."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

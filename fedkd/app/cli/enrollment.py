@@ -1,7 +1,5 @@
 """The ``fedkd deploy`` commands that change who is in a federation."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 from functools import partial

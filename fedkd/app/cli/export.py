@@ -1,7 +1,5 @@
 """``fedkd export``: export a trained student or a job."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """``fedkd init``: generate a scenario for a user's dataset."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import tomllib

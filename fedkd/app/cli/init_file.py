@@ -1,7 +1,5 @@
 """The scenario file that ``fedkd init`` writes: inferred settings as TOML, with comments."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterator, Mapping
 from pathlib import Path

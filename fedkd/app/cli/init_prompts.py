@@ -1,7 +1,5 @@
 """The questions that ``fedkd init`` asks at a terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from decimal import Decimal
 from pathlib import Path

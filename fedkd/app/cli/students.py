@@ -1,7 +1,5 @@
 """``fedkd calibrate`` and ``fedkd personalize``: adapt a trained student to labeled data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

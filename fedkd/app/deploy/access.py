@@ -5,8 +5,6 @@ a client's key or the control token, or come from the local executor, so endpoin
 Flower versions are closed by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import ipaddress

@@ -1,7 +1,5 @@
 """The coordinator's confirmation of a size that would let one client outweigh the others."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from statistics import median

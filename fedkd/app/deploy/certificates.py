@@ -4,8 +4,6 @@ The CA keeps a copy of the server's certificate and renews it for the same publi
 never transfers a private key.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
@@ -194,7 +192,7 @@ def _certify_server(
 def _read_authority_key(file: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(file.read_bytes(), None)
-    except (OSError, ValueError, TypeError, UnsupportedAlgorithm):
+    except OSError, ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         message = "Cannot read the CA's private key from $value."

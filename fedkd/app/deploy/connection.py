@@ -1,7 +1,5 @@
 """A client's authenticated connection to the server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fedkd.federation._flower.node import ClientConnection

@@ -1,7 +1,5 @@
 """A complete federation on one machine, enrolled with the same steps as a real one."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ Every private key and service file is created on the machine that uses it. Opera
 three JSON documents: an invitation, an application with a public key, and the roster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

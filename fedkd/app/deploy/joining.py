@@ -5,8 +5,6 @@ the job's schedule with its own code, and takes the budget or the waiver only fr
 The same goes for the privacy unit, which decides what that budget means.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

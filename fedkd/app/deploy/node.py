@@ -1,7 +1,5 @@
 """The service of a deployed client. It only connects outward and never executes received code."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

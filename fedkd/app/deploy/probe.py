@@ -1,7 +1,5 @@
 """Diagnose connection and certificate problems."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

@@ -18,8 +18,6 @@ replies narrows it down. PATE's sub-teachers stop early, depending on their data
 grows with a person's number of records. Crashes are not delayed.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

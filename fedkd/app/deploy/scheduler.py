@@ -5,8 +5,6 @@ canceled: submitting it again would cost another privacy budget. The exception i
 another protocol version, under which its approvals no longer hold.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import tomllib

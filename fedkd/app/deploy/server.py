@@ -1,7 +1,5 @@
 """The service of a deployed server: Flower's SuperLink, the roster and the job queue."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

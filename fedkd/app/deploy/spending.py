@@ -4,8 +4,6 @@ This takes no lock, loads no plugin and sends nothing, so it also works while a 
 its service is down. The result is kept out of the status file, ``/health`` and ``/metrics``.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from pydantic import BaseModel

@@ -1,7 +1,5 @@
 """Submit, list, follow, cancel and resume the jobs of a deployed server."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Worker processes for the ClientApp and ServerApp, started from a preloaded fork server."""
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import multiprocessing.util
@@ -13,7 +11,7 @@ from multiprocessing.connection import Connection
 from multiprocessing.forkserver import ensure_running
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 import psutil
 from flwr.app import Context, Error, Message, RecordDict, UserConfig
@@ -28,7 +26,6 @@ from fedkd.federation.protocol.messages import PROCESS_DIED
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 MAX_LIFETIME_SECONDS = 3600.0
 MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
 _RAISED = 2  # Flower's error code.
@@ -87,7 +84,7 @@ class Worker:
         try:
             self._pipe.send((message, node, config))
             reply: Message = self._pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self.stop()  # Restart now, since a dead process briefly still appears to be alive.
             self._start()
             return Message(Error(PROCESS_DIED, "the client's process died"), reply_to=message)
@@ -143,7 +140,7 @@ def handle_requests(pipe: Connection, data: str) -> None:
         pipe.send(reply)
 
 
-class ForkedCall(Generic[T]):
+class ForkedCall[T]:
     """A function call in a forked process. ``stage`` is its latest progress label."""
 
     def __init__(self, app: str, function: Callable[..., T], *arguments: object) -> None:
@@ -155,7 +152,7 @@ class ForkedCall(Generic[T]):
         try:
             while not self._outcome and self._pipe.poll(timeout):
                 self.stage, *self._outcome = self._pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             message = "The worker process died. See logs/fedkd.log or the service's output."
             self._outcome = [DeployError(message, code="process_died")]
         return bool(self._outcome)

@@ -4,8 +4,6 @@ They are imported as ``fedkd._apps.clients`` and ``fedkd._apps.server``, so that
 nor hides a user's own ``clients`` or ``server`` module.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from pathlib import Path

@@ -7,8 +7,6 @@ driver, it has no threads, so it is safe to fork. This module is quick to import
 workers run the user's script again. So this starts another one, through that package's internals.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import multiprocessing

@@ -1,7 +1,5 @@
 """The Flower grid of a simulation, which runs the ClientApp as one task per message."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -8,8 +8,6 @@ Whatever cannot be sent to a worker runs in the driver, and so does everything u
 has finished its imports. Tasks are seeded, so their results are the same wherever they run.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle
@@ -32,7 +30,7 @@ from fedkd.app.engines import local_worker
 from fedkd.app.engines.fork_server import WorkerContext, stop_worker_server, worker_server
 from fedkd.app.engines.turns import TurnTakingEngine
 from fedkd.errors import EngineError
-from fedkd.federation.tasks import ENGINE, Result, Task, TaskSource, use_engine
+from fedkd.federation.tasks import ENGINE, Task, TaskSource, use_engine
 
 TASKS_PER_LANE = 8  # that wait or run at a time, since each one's reply is held in memory
 RUNS_PER_LANE = 2  # that overlap, so that one can use a core while another's server works
@@ -122,7 +120,7 @@ class LocalEngine(TurnTakingEngine):
     sources: list[TaskSource] = field(default_factory=list)
     ahead: dict[Path | None, _Sent] = field(default_factory=dict)
 
-    def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
+    def run[Result](self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
         """Run tasks in parallel, and yield their results in order."""
         self._start_ahead()
         remaining = iter(tasks)
@@ -141,7 +139,7 @@ class LocalEngine(TurnTakingEngine):
                     yield self._finish(started.popleft())
             while started:
                 yield self._finish(started.popleft())
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             self.stopped.set()
             raise
         finally:
@@ -150,7 +148,7 @@ class LocalEngine(TurnTakingEngine):
             if futures and not self.stopped.is_set():
                 wait(futures)
 
-    def coordinate(
+    def coordinate[Result](
         self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
     ) -> Iterator[Result]:
         """Overlap calls that submit tasks, and yield their results in order."""
@@ -192,11 +190,11 @@ class LocalEngine(TurnTakingEngine):
         arguments = (payload, self.plugins, Path.cwd(), level)
         try:
             return _Sent(task, lane, arguments, self.pools.submit(lane, arguments))
-        except (OSError, EOFError):  # such as a system without shared memory for semaphores
+        except OSError, EOFError:  # such as a system without shared memory for semaphores
             self.pools.context.server.is_ready = False
             return None
 
-    def _finish(self, call: _Sent | Task[Result]) -> Result:
+    def _finish[Result](self, call: _Sent | Task[Result]) -> Result:
         """Return the result of a call, which is repeated once if its worker dies, or run a task."""
         if isinstance(call, Task):
             return call.run()

@@ -1,7 +1,5 @@
 """How many of this machine's cores an inline run uses."""
 
-from __future__ import annotations
-
 import psutil
 
 from fedkd._utils.session import current_session

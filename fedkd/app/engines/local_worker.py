@@ -1,7 +1,5 @@
 """Execute a task in a worker of the local engine, and bring its warnings and logs back."""
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Resolve and validate the resources of each model, and describe where tasks will run."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

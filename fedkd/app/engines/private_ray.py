@@ -5,8 +5,6 @@ releases without authentication. It has switches for both, but reads them only o
 has none for its requests to the clouds' metadata services. So this module uses its internals.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterator

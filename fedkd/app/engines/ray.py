@@ -4,8 +4,6 @@ Those that use a GPU run in the long-lived workers of :mod:`~fedkd.app.engines.r
 can send their frozen encoder's inputs there, through :mod:`~fedkd.app.engines.ray_embedding`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle
@@ -43,7 +41,7 @@ from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE
 from fedkd.errors import EngineError
-from fedkd.federation.tasks import ENGINE, GRACE_SECONDS, Result, Task, use_engine
+from fedkd.federation.tasks import ENGINE, GRACE_SECONDS, Task, use_engine
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +72,7 @@ class RayEngine(TurnTakingEngine):
     used_nodes: set[str] = field(default_factory=set)
     logged_places: set[Hashable] = field(default_factory=set)
 
-    def run(self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
+    def run[Result](self, tasks: Iterable[Task[Result]]) -> Iterator[Result]:
         """Run tasks, the most expensive models first, and yield their results in order."""
         queue = sorted(enumerate(tasks), key=lambda item: (relative_cost(item[1].model), -item[0]))
         running: list[_Submitted] = []

@@ -1,7 +1,5 @@
 """Start a private Ray instance or connect to an existing cluster, and clean up afterward."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

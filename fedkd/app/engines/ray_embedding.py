@@ -8,8 +8,6 @@ The running task asks for them, since only it knows its inputs: a client removes
 example. They reserve no core but use that of the waiting task, or a full node would deadlock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any
 

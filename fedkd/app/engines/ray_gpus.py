@@ -5,8 +5,6 @@ initialized CUDA. An actor keeps its GPU, and with it its imports and the frozen
 loaded. It also keeps its reservation, so idle actors are stopped when other tasks need the room.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import uuid

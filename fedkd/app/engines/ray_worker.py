@@ -1,7 +1,5 @@
 """Execute a task in a Ray worker, on a copy of the driver's files if it is on another node."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

@@ -7,8 +7,6 @@ its own back with its turn.
 A thread must never block on anything that another one can hold between its turns.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from abc import abstractmethod
@@ -17,13 +15,11 @@ from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import Any
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.locks import PAUSE
 from fedkd._utils.random_state import own_random_state
-from fedkd.federation.tasks import ENGINE, Engine, Result, use_engine
+from fedkd.federation.tasks import ENGINE, Engine, use_engine
 from fedkd.models.determinism import save_thread_limits
 
 MAX_CONCURRENT_RUNS = 16  # trials of a sweep, seeds of a trial, or rows of a seed
@@ -53,14 +49,13 @@ class TurnTakingEngine(Engine):
     @contextmanager
     def activate(self) -> Iterator[None]:
         """Run the tasks of a block on this engine, and pause while waiting for a file lock."""
-        _skip_cached_property_locks()
         try:
-            with use_engine(self), set_temporarily(PAUSE, _pause):
+            with use_engine(self), PAUSE.set(_pause):
                 yield
         finally:
             self.stopped.set()
 
-    def coordinate(
+    def coordinate[Result](
         self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
     ) -> Iterator[Result]:
         """Run functions that submit tasks in cooperative threads; yield the results in order.
@@ -86,7 +81,7 @@ class TurnTakingEngine(Engine):
                 with self._yield_turn():
                     result = future.result()
                 yield result
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             self.stopped.set()
             raise
         finally:
@@ -124,17 +119,3 @@ def _pause() -> bool:
     assert isinstance(engine, TurnTakingEngine)
     engine.pause()
     return False  # Keep waiting for the lock.
-
-
-def _skip_cached_property_locks() -> None:
-    """Make ``functools.cached_property`` take no lock in the driver's threads, as in Python 3.12.
-
-    In Python 3.11, all instances of a class share one lock per property (CPython issue 87634). A
-    property that asks the clients, like those of secure aggregation, holds it between turns, and a
-    second seed would wait for it forever. Plugins can have such properties too, so this changes the
-    standard class. Code outside an engine keeps the lock, and later Pythons never read it.
-    """
-    cached_property.lock = property(  # type: ignore[attr-defined]  # not in the stubs
-        lambda self: nullcontext() if ENGINE.get() else vars(self)["lock"],
-        lambda self, lock: vars(self).update(lock=lock),
-    )

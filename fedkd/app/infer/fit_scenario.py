@@ -1,7 +1,5 @@
 """The settings that ``fedkd.fit`` infers from its sites."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

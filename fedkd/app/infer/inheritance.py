@@ -1,7 +1,5 @@
 """What ``fedkd.fit`` takes over from a parent, instead of inferring it again from the new data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any

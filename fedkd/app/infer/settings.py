@@ -1,7 +1,5 @@
 """The settings that suit a dataset's profile. ``fit`` runs them, and ``fedkd init`` writes them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The roles of the columns of sites that were passed from Python, where nobody can be asked."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 

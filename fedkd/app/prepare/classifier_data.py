@@ -1,7 +1,5 @@
 """Prepare a simulated classification run: partition the data and validate the models."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Check before training that a user's own estimator will get the columns that it selects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path

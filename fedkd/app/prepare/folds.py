@@ -1,7 +1,5 @@
 """Split a federation into the folds of ``data.cv``, and tell when cross-validation would help."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import compress
 

@@ -4,8 +4,6 @@
 :class:`SavedParent`. The server then only reads the new run's directory.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Sequence

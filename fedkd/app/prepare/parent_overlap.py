@@ -5,8 +5,6 @@ compared. A deployed client remembers them itself, in :mod:`fedkd.federation.spl
 keeps their hashes beside its clients, and hands them on to its own children.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

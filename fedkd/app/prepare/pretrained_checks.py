@@ -1,7 +1,5 @@
 """Check the models that exist before a run: pretrained teachers and the server's model."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path

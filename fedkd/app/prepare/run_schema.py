@@ -1,7 +1,5 @@
 """A run's data schema: what a simulation drafts, what it warns about, and what DP changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Split a corpus, validate it, and prepare the client directories of a topic simulation."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace

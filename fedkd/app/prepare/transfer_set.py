@@ -1,12 +1,9 @@
 """Augment a scenario's transfer set, and warn if it is too small or off-domain."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
-from typing import TypeVar
 
 from fedkd.app.prepare.forecast.expected_steps import Usage
 from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
@@ -25,10 +22,10 @@ from fedkd.federation.teacher_rounds import TeacherRounds
 OFF_DOMAIN_AUC = 0.9
 SMALL_TRANSFER_SIZE = 1000  # From here on, public samples did about as well as synthetic ones.
 
-_Data = TypeVar("_Data", FederatedData, PublicSets)
 
-
-def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: int) -> _Data:
+def augment_transfer_set[Data: (FederatedData, PublicSets)](
+    data: Data, test: Inputs, scenario: Scenario, seed: int
+) -> Data:
     """Append augmented samples to the transfer set, omitting duplicates and ``test`` samples.
 
     Args:
@@ -65,7 +62,7 @@ def augment_transfer_set(data: _Data, test: Inputs, scenario: Scenario, seed: in
     return _append(data, augmented)
 
 
-def _append(data: _Data, augmented: Inputs) -> _Data:
+def _append[Data: (FederatedData, PublicSets)](data: Data, augmented: Inputs) -> Data:
     if not augmented:
         return data
     new = Samples.of(augmented)
@@ -124,7 +121,7 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
     return augmented
 
 
-def _omit_test_inputs(data: _Data, test: Inputs) -> _Data:
+def _omit_test_inputs[Data: (FederatedData, PublicSets)](data: Data, test: Inputs) -> Data:
     """Drop transfer rows that equal a test row, even by chance, since masking clients refuse them.
 
     Two sums of predictions for the same input could be subtracted from each other.

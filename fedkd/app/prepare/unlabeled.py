@@ -1,7 +1,5 @@
 """Runs without a test set, including distillation of pretrained teachers on unlabeled texts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

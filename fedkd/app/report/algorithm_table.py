@@ -1,7 +1,5 @@
 """The table that compares algorithms, in which each column means the same in every row."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The privacy cost of each model in a run's results."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Report section on federated evaluation of the student on the clients' local test sets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 

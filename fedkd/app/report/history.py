@@ -1,7 +1,5 @@
 """Read the scores after each round, which :mod:`fedkd.app.run.round_scorer` has recorded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The privacy summary at the top of a report: formal guarantees and audited leakage."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 

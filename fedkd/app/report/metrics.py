@@ -1,7 +1,5 @@
 """Aggregate metrics over seeds, compare them with a baseline and format them as table cells."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Add data, training, evaluation and privacy sections to the students' model cards."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The opening of a report: one sentence, and charts that support it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

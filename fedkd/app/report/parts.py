@@ -4,8 +4,6 @@ Templates are read at render time. Flower's app bundle omits them, so the client
 may import this module but must not render.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ It answers four questions: did joining help, what did the clients reveal, did an
 and where is the student? Every other score and explanation belongs in the HTML report.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Aggregate the per-site comparisons of a run over seeds, and judge what each site gains."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Sentences and terminal tables that say what each site gains, and whether its risks are right."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 

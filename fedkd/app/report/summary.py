@@ -1,7 +1,5 @@
 """Aggregate the per-seed results of a run into a summary of methods and baselines."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """The headline sentences and the overview table of a run's report."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Calibrate a saved student on labeled data, with a temperature and intercepts."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Entry points of the classification task, used by the CLI and the experiment runner."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

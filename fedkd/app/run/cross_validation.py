@@ -6,8 +6,6 @@ outside the run's privacy guarantee. So if any client has DP, no fold affects th
 Otherwise, the student takes the number of rounds and the blend that the folds selected.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """Export a finished simulation as a job: its settings, schema and classes, but no rows or paths."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator, Sequence

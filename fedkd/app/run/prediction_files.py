@@ -1,7 +1,5 @@
 """The file of ``fedkd predict --output``, which only ever replaces another file of predictions."""
 
-from __future__ import annotations
-
 import csv
 import stat
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Describe which stages a run took from the cache."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

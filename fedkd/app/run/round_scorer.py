@@ -5,8 +5,6 @@ its scores have no noise and appear in no ledger, and it returns nothing to the 
 simulator creates one: a deployed server has neither a scorer nor the files that it reads.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager

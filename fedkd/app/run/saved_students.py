@@ -1,7 +1,5 @@
 """Find and load a saved student, without importing what runs or reports on a federation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -69,7 +67,7 @@ def is_topic_model(folder: Path) -> bool:
     """Return whether a saved student is a topic model. Its loader reports any missing files."""
     try:
         return bool(read_json(folder / "fedkd.json")["kind"] == "topics")
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return False
 
 

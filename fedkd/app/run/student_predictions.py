@@ -1,7 +1,5 @@
 """Predictions of a saved student for data files and literal values, as text or as a table."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence

@@ -4,8 +4,6 @@ Its methods import what trains or predicts, so that ``fedkd report`` starts with
 """
 # ruff: noqa: PLC0415
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Say how to federate boosted trees, if the pooled baseline shows that they are better."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from fedkd._utils.disk import (

@@ -1,7 +1,5 @@
 """Report a run in which no algorithm has a global student."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

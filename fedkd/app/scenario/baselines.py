@@ -1,7 +1,5 @@
 """The ``[[baseline]]`` tables, which compare distillation with training on private labels."""
 
-from __future__ import annotations
-
 from typing import Self
 
 from pydantic import Field, model_validator

@@ -1,7 +1,5 @@
 """The choice between accuracy and resistance to backdoors, which a job must make itself."""
 
-from __future__ import annotations
-
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.errors import ScenarioError

@@ -1,7 +1,5 @@
 """Find mistyped entries in ``allow`` lists, which only the installed algorithms can tell."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 

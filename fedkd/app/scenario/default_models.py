@@ -1,7 +1,5 @@
 """The models of a scenario that names none: those that suit its inputs and its methods."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -8,13 +8,10 @@ There is one exception. A small public set is topped up for all experiments or f
 comparison would otherwise credit an algorithm with what its additional queries have gained.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypeVar
 
 from fedkd._utils.files import slugify
 from fedkd.algorithms import ALGORITHMS
@@ -28,12 +25,11 @@ from fedkd.federation.plan import Plan
 from fedkd.methods import parse_methods
 from fedkd.methods.spec import RESERVED_NAMES, MethodSpec
 
-TablesT = TypeVar("TablesT", bound=ClassificationTables)
 _METHOD_INDEX = re.compile(r"(?<=\bmethod\.)\d+")
 _ALGORITHM_KEY = re.compile(r"(?:^|(?<=`))algorithm\.(?=[a-z])")
 
 
-def split_experiments(scenario: TablesT) -> tuple[TablesT, ...]:
+def split_experiments[TablesT: ClassificationTables](scenario: TablesT) -> tuple[TablesT, ...]:
     """Return a scenario for each algorithm and group of methods, those with a student first.
 
     The result is empty if the scenario is a single experiment as it stands.
@@ -54,7 +50,7 @@ def split_experiments(scenario: TablesT) -> tuple[TablesT, ...]:
     return tuple(sorted(experiments, key=lambda experiment: not experiment.method))
 
 
-def _without_top_up(experiment: TablesT) -> TablesT:
+def _without_top_up[TablesT: ClassificationTables](experiment: TablesT) -> TablesT:
     """Turn any top-up off in writing, since an experiment is stored and submitted on its own."""
     if not resolve_plan(experiment).tops_up:
         return experiment
@@ -68,7 +64,7 @@ def listed_methods(scenario: ClassificationTables) -> tuple[MethodSpec, ...]:
     return tuple(method for alone in _split_algorithms(scenario) for method in alone.method)
 
 
-def _split_algorithms(scenario: TablesT) -> list[TablesT]:
+def _split_algorithms[TablesT: ClassificationTables](scenario: TablesT) -> list[TablesT]:
     """Return one scenario per algorithm, in which each method has the name of its result."""
     specs = scenario.algorithm
     if not _needs_row_names(scenario):
@@ -140,7 +136,7 @@ def _unnamed(table: ExtensibleConfig) -> dict[str, object]:
     return table.model_dump(exclude={"display_name"}, exclude_unset=True)
 
 
-def _split_methods(scenario: TablesT) -> tuple[TablesT, ...]:
+def _split_methods[TablesT: ClassificationTables](scenario: TablesT) -> tuple[TablesT, ...]:
     """Return a scenario for each group of methods that can share one algorithm's run."""
     if len(scenario.method) < 2:
         return (scenario,)
@@ -163,7 +159,9 @@ def _split_methods(scenario: TablesT) -> tuple[TablesT, ...]:
     return tuple(with_methods(scenario, methods) for _, methods in groups)
 
 
-def with_methods(scenario: TablesT, methods: Sequence[MethodSpec]) -> TablesT:
+def with_methods[TablesT: ClassificationTables](
+    scenario: TablesT, methods: Sequence[MethodSpec]
+) -> TablesT:
     """Keep some of a scenario's methods. Clients are only asked to evaluate its first student."""
     clients = scenario.clients
     if clients.evaluate_student and methods[0] != scenario.method[0]:

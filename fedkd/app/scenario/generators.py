@@ -1,7 +1,5 @@
 """Choose the generator of a synthetic transfer set from a scenario's public settings."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from pathlib import PurePath
 from typing import Any

@@ -1,7 +1,5 @@
 """Loading of scenario files, with command-line overrides and line numbers in errors."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

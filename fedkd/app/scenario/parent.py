@@ -1,7 +1,5 @@
 """The students that ``run.parent`` names, which are among a simulation's inputs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fedkd._utils.file_access import check_access

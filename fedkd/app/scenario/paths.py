@@ -4,8 +4,6 @@ A resolved path has the form ``<run.input_dir>/./<relative path>``. It opens fro
 directory, and the ``/./`` marks the machine-specific part, which is neither hashed nor saved.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -136,7 +134,7 @@ def path_kind(location: Sequence[str]) -> PathKind | None:
     """Return the kind of path a key can hold, given its parts, or None if it never holds one."""
     for kind, patterns in _PATH_KEYS.items():
         for parts in (pattern.split(".") for pattern in patterns):
-            if len(parts) == len(location) and all(map(fnmatchcase, location, parts)):
+            if len(parts) == len(location) and all(map(fnmatchcase, location, parts, strict=True)):
                 return kind
     return None
 

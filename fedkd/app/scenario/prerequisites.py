@@ -1,7 +1,5 @@
 """The pretrained models and optional packages that a scenario needs, and this machine lacks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """How the algorithms that are named after papers deviate from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedkd.errors import Notice

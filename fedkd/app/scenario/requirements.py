@@ -1,7 +1,5 @@
 """Refuse the methods, models and settings that an algorithm's declarations rule out."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedkd.app.scenario.algorithm import own_methods, takes_methods

@@ -1,7 +1,5 @@
 """Scenario settings as reports and model cards show them: without local paths."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

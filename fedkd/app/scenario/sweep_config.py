@@ -1,7 +1,5 @@
 """The ``[sweep]`` table: the grid of settings to compare, and the metric to plot."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Read the settings that an earlier release stored in a finished run or job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 # Removed in 0.12.0. They only shaped training, so neither an audit nor the check of a downloaded

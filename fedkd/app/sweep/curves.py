@@ -1,7 +1,5 @@
 """The curves of a sweep, and for a sweep over epsilon, which runs they need and their numbers."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence

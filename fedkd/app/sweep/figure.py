@@ -1,7 +1,5 @@
 """The figure of a sweep, over epsilon or any other key, for a paper and for the sweep's report."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

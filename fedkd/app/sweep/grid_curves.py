@@ -1,7 +1,5 @@
 """The curves of a sweep over keys other than epsilon: one on the axis, and panels for the rest."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The report, files and terminal table of a sweep, over epsilon or any other keys."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

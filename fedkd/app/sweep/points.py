@@ -1,7 +1,5 @@
 """Expand the parameters of a sweep into validated trial scenarios."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """What the report of a sweep over epsilon adds: notes on its curves, guarantees and leakage."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -94,7 +92,7 @@ def tabulate_guarantees(trials: Mapping[str, Trial]) -> tuple[list[str], list[li
     audited = any(interval for trial in privacy for interval in trial.leakage.values())
     leakage = LEAKAGE_TITLES.values() if audited else ()
     header = ["Run", "Teachers or votes", "Unit", "ε", *leakage]
-    rows = map(_row, trials, trials.values(), privacy)
+    rows = map(_row, trials, trials.values(), privacy, strict=True)
     return header, [row[: len(header)] for row in rows], audited
 
 

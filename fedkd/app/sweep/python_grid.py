@@ -4,8 +4,6 @@ Each trial is resolved as ``fedkd.run`` would resolve it. The rest of the sweep 
 place of each object, such as "Net(width=2)".
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The test scores of a sweep's trials."""
 
-from __future__ import annotations
-
 import math
 from base64 import b64encode
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Conversion of upstream files to the formats that ``data.source`` reads."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import html

@@ -1,7 +1,5 @@
 """Checksummed downloads of named datasets."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory

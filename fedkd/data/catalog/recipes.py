@@ -1,7 +1,5 @@
 """Recipes of the datasets that ``data.source`` accepts by name, and their local directories."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tomllib

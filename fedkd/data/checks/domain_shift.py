@@ -1,7 +1,5 @@
 """Detection of domain shift between the transfer set and the labeled samples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

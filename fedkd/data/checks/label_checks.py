@@ -3,8 +3,6 @@
 They only warn. Their findings describe private data, so they must never leave a client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The check that the sites, and a server with labeled data, code their labels alike."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Data quality checks. They only warn, since each finding may be intentional."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from decimal import Decimal, InvalidOperation

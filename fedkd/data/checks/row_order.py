@@ -5,8 +5,6 @@ but only through what it is sorted by. So this looks for dependence that remains
 sorted columns and a smooth trend are accounted for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Summaries of table columns, which the coverage check compares and saved students keep."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Self

@@ -1,7 +1,5 @@
 """Findings of the coverage check, and their grouping into one warning per problem."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Coverage rules for images: contrast, pixel scale, size and color."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Sites also differ because their populations do. So a shifted distribution is not
 looks for the pattern that a conversion leaves, and compares a site with the majority of its peers.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence

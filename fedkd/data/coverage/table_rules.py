@@ -1,7 +1,5 @@
 """Coverage rules for tables: each column on its own, across sites and against the transfer set."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Conversion of DataFrames and Datasets to Arrow tables, whose cells read like those of files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from contextlib import suppress

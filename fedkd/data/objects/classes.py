@@ -5,8 +5,6 @@ fox at another. Such labels must be compared by name. However, a transform or a 
 the labels, after which the declared names no longer describe them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Conversion of one split of a site, such as ``(X, y)`` or a Dataset, to a table."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Schema information from the metadata of the pandas objects passed to ``fedkd.fit``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``sites`` argument of ``fedkd.fit``: its forms, the sites' names, and whether they match."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The :class:`SiteData`: one party's data under the name of the argument that they came in."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

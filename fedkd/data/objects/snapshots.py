@@ -3,8 +3,6 @@
 Each is saved under a hash of its content, so that changed data start a new run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Collection, Mapping

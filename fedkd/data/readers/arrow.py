@@ -1,7 +1,5 @@
 """Columnar reading of tables with Arrow. The cells equal those of the tolerant readers."""
 
-from __future__ import annotations
-
 import codecs
 import math
 import re

@@ -1,7 +1,5 @@
 """Validation and normalization of the raw input and label columns of a data source."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Application of one schema, declared or inferred, to the tables of all data sources."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Reader for CSV and TSV files as people and their tools write them."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

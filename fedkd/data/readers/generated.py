@@ -1,7 +1,5 @@
 """The synthetic emotion classification dataset ``generated:moods``, sampled from a grammar."""
 
-from __future__ import annotations
-
 import tomllib
 from bisect import bisect_right
 from collections.abc import Iterator

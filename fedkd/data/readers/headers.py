@@ -3,8 +3,6 @@
 A record is a row as a list of strings. The functions only see the first records of a file.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence

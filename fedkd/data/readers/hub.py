@@ -1,7 +1,5 @@
 """Reader for datasets on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

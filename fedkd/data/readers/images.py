@@ -1,7 +1,5 @@
 """Image folders, with one subdirectory per class or a ``metadata.csv`` as on the Hub."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Reader for JSON and JSON Lines, including the exports of annotation tools."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import chain

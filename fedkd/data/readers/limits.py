@@ -1,7 +1,5 @@
 """Limits on what a data file may hold, beyond which fedkd refuses it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import length_hint

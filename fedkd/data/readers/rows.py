@@ -1,7 +1,5 @@
 """Conversion of the rows below a header to columns, for CSV files and sheets alike."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable, Iterator, Sequence
 from datetime import date, datetime, time

@@ -1,7 +1,5 @@
 """Resolution and reading of ``data.source``: local files, and Hub, catalog or synthetic data."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence

@@ -7,8 +7,6 @@ Stata's value labels are read, and its ``.a`` to ``.z`` are missing. SAS's forma
 not read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

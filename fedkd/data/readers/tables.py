@@ -1,7 +1,5 @@
 """Column selection, and the raw and cleaned tables shared by all readers."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Feature vector datasets: scikit-learn's digits, synthetic clusters and ratings, and npz files."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from contextlib import suppress

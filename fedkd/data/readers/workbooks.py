@@ -1,7 +1,5 @@
 """Reader for Excel workbooks with one sheet of data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import chain, islice
 from pathlib import Path

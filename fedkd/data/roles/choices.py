@@ -5,8 +5,6 @@ any other, a guess is taken, and a warning names the option that changes it. Onl
 guessed, such as the label, is an error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace

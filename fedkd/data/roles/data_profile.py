@@ -1,7 +1,5 @@
 """Detection of the column roles and the class order of a dataset."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections import Counter

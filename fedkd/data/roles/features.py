@@ -1,7 +1,5 @@
 """The columns of a table that become inputs, and why each of the others is left out."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice

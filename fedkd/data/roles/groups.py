@@ -1,7 +1,5 @@
 """Detection of the column whose rows belong together, such as a patient's or a ticket's ID."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The options that set a column's role, as the caller writes them in a hint."""
 
-from __future__ import annotations
-
 import shlex
 
 from fedkd.errors import argument_name

@@ -1,7 +1,5 @@
 """The doubts that ``fedkd init`` asks about, and the kinds of target that it refuses."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The distinct values of whole columns, from which the columns' roles are inferred."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property

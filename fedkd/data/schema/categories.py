@@ -1,7 +1,5 @@
 """Matching of cells to categories, which keep their spelling: "0389" is not "389"."""
 
-from __future__ import annotations
-
 import ast
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Parsers for table cells. No cell affects how another one is read."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

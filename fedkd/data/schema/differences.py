@@ -5,8 +5,6 @@ Scaling and binning by a range of five years erase a stay of five days between t
 built-in preprocessing convert them, with :func:`to_differences`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 

@@ -1,7 +1,5 @@
 """Carry an earlier student's schema over to the draft for its update."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

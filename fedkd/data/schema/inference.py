@@ -1,7 +1,5 @@
 """The first reading of a column, before any schema: as numbers or as categories."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any

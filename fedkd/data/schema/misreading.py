@@ -1,7 +1,5 @@
 """Refusal of the columns that a student would misread. No cell's reading depends on this."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

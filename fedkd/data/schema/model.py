@@ -1,7 +1,5 @@
 """The schema's typed representation, and its Frictionless Table Schema JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """The drafted range of a column, which no fewer than five people may decide."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

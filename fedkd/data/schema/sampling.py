@@ -1,7 +1,5 @@
 """Random values that satisfy the columns of a schema."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

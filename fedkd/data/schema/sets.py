@@ -1,7 +1,5 @@
 """Detection of columns whose cells are sets, such as "I10;E11.9" or the ticked boxes "2,7"."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 No rule can tell those two apart, so such a number gets an indicator of its own, which suits both.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array

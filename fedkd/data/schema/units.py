@@ -1,7 +1,5 @@
 """Refusal of a column whose numbers have different units. Only the user can convert them."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

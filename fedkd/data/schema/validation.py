@@ -1,7 +1,5 @@
 """Application of a schema to a table: parsed columns, and findings about their cells."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ dependence reaches, and end where the samples change most, such as between two r
 that gets only some of the blocks finds such breaks again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from itertools import pairwise
 

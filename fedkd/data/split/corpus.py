@@ -1,7 +1,5 @@
 """Loading and merging of a scenario's data sources into one corpus."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Splitting of a corpus into private client datasets, server data and a public transfer set."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Hold out a test set from each source that has none, by hashes of its content."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import compress

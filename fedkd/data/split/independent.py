@@ -5,8 +5,6 @@ set, and the guarantee would not hold for the user's file. So each person or rec
 its own hash. Test samples whose copy is then trained on are left out of the scores.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from itertools import chain

@@ -7,8 +7,6 @@ A key is no person. It never becomes a group or a unit of privacy, and counts to
 Since one sample can change the keys of others, nothing that DP protects may depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain

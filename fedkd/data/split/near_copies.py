@@ -6,8 +6,6 @@ words or bigrams, or if they are equal but for a tag at either end, such as a ti
 they share must be too rare for a coincidence.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

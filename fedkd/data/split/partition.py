@@ -4,8 +4,6 @@ The IID and non-IID partitioners exactly reproduce those of flwr-datasets, which
 and copies a table for each client.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -75,7 +73,7 @@ def partition(
     owner = np.full(len(test_people), -1)
     for index, part in enumerate(parts):
         owner[part.test] = index
-    owner = np.array(list(map(homes.get, test_people.record, owner)), np.int64)
+    owner = np.array(list(map(homes.get, test_people.record, owner, strict=True)), np.int64)
     return tuple(
         ClientPartition(
             part.name,
@@ -185,7 +183,9 @@ def _by_domain(
         shuffled = train[hash_order(private.select(train), seed, "partition")]
         trains = [np.sort(part) for part in np.array_split(shuffled, count)]
         tests = partition_test_set(private, trains, test, pool, seed)
-        partitions += map(ClientPartition, numbered_clients(count, name), trains, tests)
+        partitions += map(
+            ClientPartition, numbered_clients(count, name), trains, tests, strict=True
+        )
     lower = Counter(part.name.lower() for part in partitions)
     repeated = [part.name for part in partitions if lower[part.name.lower()] > 1]
     if repeated:

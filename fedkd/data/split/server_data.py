@@ -1,7 +1,5 @@
 """The server's labeled data, which is disjoint from the test, transfer and client data."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

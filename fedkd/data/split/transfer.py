@@ -1,7 +1,5 @@
 """Selection of the public transfer set, which is disjoint from the private and test data."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Start at :class:`fedkd.data.types.base.Inputs`, the interface that texts, table 
 arrays implement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

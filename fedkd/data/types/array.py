@@ -1,7 +1,5 @@
 """Numeric samples of any one shape, which reach a user's module unchanged."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """The reader of Datasets, which sees the same items as the user's own training loop."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections import Counter

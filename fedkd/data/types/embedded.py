@@ -1,7 +1,5 @@
 """Samples that exist only as embeddings of a frozen encoder or backbone."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Images of any size and color mode, which stay encoded until a model needs their pixels."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

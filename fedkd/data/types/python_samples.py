@@ -4,8 +4,6 @@
 It decides nothing about types: training infers them, and a prediction takes them from its student.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from datetime import date, time, timedelta

@@ -1,7 +1,5 @@
 """The inputs that a model or a federation expects, and conversion of Python objects to them."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field

@@ -4,8 +4,6 @@ A dataset is a JSON Lines file with one row per sample. Texts are stored in the 
 types, the rows hold content keys, and the samples are in a memory-mapped ``.inputs`` file.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import io

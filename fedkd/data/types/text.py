@@ -1,7 +1,5 @@
 """Texts and text pairs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from itertools import chain

@@ -1,7 +1,5 @@
 """Recognize a column with a vector in each cell, so that no model reads its numbers as words."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from itertools import islice

@@ -4,8 +4,6 @@ Flower transfers each record and array in a separate HTTP request, which dominat
 An inline message needs only one request.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable, Collection, Mapping

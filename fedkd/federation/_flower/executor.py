@@ -3,8 +3,6 @@
 This replaces Flower's SuperExec, which would execute arbitrary code from a run's app bundle.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import ssl

@@ -1,17 +1,11 @@
 """Build Flower's protobuf clients on an HTTP client of our choice."""
 
-from __future__ import annotations
-
-from typing import TypeVar
-
 import httpx
 from flwr.supercore.protobuf.client import ProtobufClient, ProtobufClientInterceptor
 from flwr.supercore.retry import RetryInvoker
 
-ClientT = TypeVar("ClientT", bound=ProtobufClient)
 
-
-def flower_client(
+def flower_client[ClientT: ProtobufClient](
     kind: type[ClientT],
     http: httpx.Client,
     *interceptors: ProtobufClientInterceptor,

@@ -3,8 +3,6 @@
 This replaces Flower's SuperNode, which would execute arbitrary code from a run's app bundle.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time
@@ -15,7 +13,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import TypeVar
 
 import httpx
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
@@ -43,7 +40,6 @@ from fedkd.federation.network import BODY_LIMIT, UPLOAD_FAILED, open_http
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 CLIENT_POLL_SECONDS = 20.0
 MIN_BACKOFF = 0.05
 MAX_BACKOFF = 1.0
@@ -231,7 +227,7 @@ class ClientConnection:
         if not response.stored:  # Flower's push session has expired.
             raise UploadError(_PUSH_OBJECT, body)
 
-    def _retry(self, call: Callable[..., T], *arguments: object) -> T:
+    def _retry[T](self, call: Callable[..., T], *arguments: object) -> T:
         """Repeat a request throughout an outage. Give up only if it alone keeps failing."""
         failures = 0
         while True:

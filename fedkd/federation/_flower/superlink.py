@@ -3,8 +3,6 @@
 Its state is kept in memory. Everything durable is in fedkd's roster, jobs and run directories.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections import Counter

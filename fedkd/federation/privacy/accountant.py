@@ -8,8 +8,6 @@ Gaussian mechanisms compose into a single one, whose epsilon is exact (Balle and
 3.73
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ An entry is a name that steps declare as their ``consent``. A list allows nothin
 of which "defaults" stands for what an unset list would allow. "-name" excludes a name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 

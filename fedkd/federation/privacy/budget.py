@@ -7,8 +7,6 @@ an entry that the ledger lacks, the client refuses all requests.
 A budget covers one cohort of people; see :mod:`.cohorts`. The ledger records why a new one starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -5,8 +5,6 @@ recognizes its earlier cohorts by keyed hashes of their samples and of their peo
 Both depend on the group column, so only data with the same one can be compared.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import unicodedata

@@ -1,7 +1,5 @@
 """Human-readable descriptions of ledger entries, mechanisms and privacy guarantees."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ hold up to a relative error of order h exp(−π² r²) < h · 10⁻⁶⁸ per v
 post-processing, so the accountant charges one ordinary Gaussian event.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

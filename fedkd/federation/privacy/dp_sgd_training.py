@@ -5,8 +5,6 @@ directions in which the public samples vary most. See
 :mod:`fedkd.federation.privacy.mechanisms.dp_sgd` for the privacy analysis.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import ExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Estimate noise levels, privacy cost and utility before any budget is spent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -13,8 +13,6 @@ Guarantee(unit='record', delta=1e-05, epsilon=5.625)
 True
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -8,13 +8,9 @@ have DP, or if the operator approved one in view of the other.**
 All data of one privacy budget counts as the same, so no decision depends on private values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any, NotRequired
-
-from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
+from typing import Any, NotRequired, TypedDict
 
 from fedkd.errors import PolicyError
 from fedkd.federation.privacy.guarantee import UNPROTECTED, get_privacy_unit

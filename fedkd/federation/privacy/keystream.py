@@ -1,7 +1,5 @@
 """Cryptographically secure noise for differential privacy, based on a ChaCha20 keystream."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import math

@@ -5,8 +5,6 @@ entry includes the hash of its predecessor, so editing, deleting or reordering l
 chain at an identifiable position. A deployed client also records its approvals and refusals.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import Counter
@@ -15,11 +13,10 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, Literal, NotRequired, cast
+from typing import Annotated, Any, Literal, NotRequired, TypedDict, cast
 
 from annotated_types import Len
 from pydantic import AfterValidator, Field, TypeAdapter
-from typing_extensions import TypedDict  # Required by pydantic before Python 3.12.
 
 from fedkd._utils.file_access import is_file
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
@@ -464,7 +461,7 @@ def _parse(line: bytes) -> LedgerEntry | None:
             check_version(value.get(VERSION_KEY), LEDGER_FILE, LedgerError, INCOMPATIBLE_HINT)
         _ENTRY.validate_python(value)
         json.dumps(value, ensure_ascii=False).encode()  # Reject unpaired Unicode surrogates.
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return cast("LedgerEntry", value)
 

@@ -1,7 +1,5 @@
 """Verify a run's client and server ledgers and compare them with each other."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

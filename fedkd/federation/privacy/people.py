@@ -6,8 +6,6 @@ So does adding or removing one of a person's n ≥ 2 records, which moves their 
 that norm. A person-level release is therefore record-level too, and the two kinds compose.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Read, merge and enforce ``policy.toml``, with which each client limits what it releases."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from collections.abc import Callable, Iterator, Mapping

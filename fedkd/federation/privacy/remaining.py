@@ -4,8 +4,6 @@
 the totals. It follows from the ledger and the policy alone, so the server may learn it.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ written, and upgraded afterward. The accountant still knows the events of remove
 because ``spent.json`` and a teacher's records hold them too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

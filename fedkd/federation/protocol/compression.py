@@ -8,8 +8,6 @@ A request's compressed field travels under its name and its type, such as ``bloc
 cannot be in the value, because a binary field may start with any bytes.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The ``[release]`` table: the wire format of predictions, and teacher bias estimation."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from pydantic import Field

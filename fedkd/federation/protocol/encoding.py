@@ -13,8 +13,6 @@ Quantized values are round(255 √p); the square root gives small probabilities 
 In every encoding, an all-zero row means that the teacher has no prediction for that sample.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

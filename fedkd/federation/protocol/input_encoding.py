@@ -1,7 +1,5 @@
 """The wire format of what the server sends to clients: arrays or a student's weights, in chunks."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator, Mapping

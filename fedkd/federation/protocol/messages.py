@@ -4,8 +4,6 @@ A request is a record of scalars. A reply is a release (arrays with metadata), c
 a description (a record of scalars) or a refusal.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

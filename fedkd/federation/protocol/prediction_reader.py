@@ -1,7 +1,5 @@
 """Chunked, read-only access to the teachers' stored predictions on a public dataset."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

@@ -5,8 +5,6 @@ a signature over these and the entry's fields. Both sides store it in their ledg
 with the client's public key can verify it. Simulations do not use receipts.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@
 enforces its policy and adds the privacy cost in ``clients/gate.py``.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields

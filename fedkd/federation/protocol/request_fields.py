@@ -5,8 +5,6 @@ fails if client code reads a field that is missing here. To add one, choose its 
 enforce that in the handler, before any private data is read. Clients ignore all other fields.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The roster: every public key that a federation has admitted, including retired ones."""
 
-from __future__ import annotations
-
 import hashlib
 import textwrap
 from pathlib import Path

@@ -4,8 +4,6 @@ These are the keys that Flower uses for node authentication. Each node keeps its
 ``NAME.pub`` is in every client's ``peers`` directory, which mirrors the roster.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from pathlib import Path
 
@@ -64,7 +62,7 @@ def verify_signature(public: Path | str, data: bytes, signature: str) -> bool:
         raise _invalid_key(Path(public))
     try:
         key.verify(bytes.fromhex(signature), data, ECDSA(SHA384()))
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """Sizes in Flower's protobuf format, which ``fedkd check`` forecasts without importing Flower."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from io import BytesIO
 

@@ -14,8 +14,6 @@ derive from these classes. Whatever they do not declare is refused.
 Start at :mod:`.base`, which defines what a declaration states.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from fedkd._utils.registry import Registry

@@ -1,7 +1,5 @@
 """Base classes that declare what a release contains and which mechanisms protect it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

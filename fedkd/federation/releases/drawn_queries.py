@@ -4,8 +4,6 @@ They agree on a :class:`Template` before the run. The server then sends only the
 since the size and the seed are in the approved job.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

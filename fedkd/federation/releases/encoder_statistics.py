@@ -1,7 +1,5 @@
 """The statistics from which the server fits the encoder's head of a combined student."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Literal

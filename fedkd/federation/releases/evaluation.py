@@ -1,7 +1,5 @@
 """The additive statistic from which the server computes a student's federated test metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar, Literal
 

@@ -6,8 +6,6 @@ class are therefore first reweighted to a noisy class size, which is the same fo
 each cell gets noise of its own, which hides where a class's few samples are.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

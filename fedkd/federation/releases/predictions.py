@@ -1,7 +1,5 @@
 """Releases of a classification teacher's outputs on public samples."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """A model's frozen features. Wide ones are reduced by a truncated SVD of the public samples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path

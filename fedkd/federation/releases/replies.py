@@ -1,7 +1,5 @@
 """Replies that consist of named scalars, such as metrics. They never carry DP noise."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import ClassVar
 

@@ -5,8 +5,6 @@ noise, secure aggregation, ledger entries and approval texts need no further cod
 ``examples/plugins/count_statistic.py`` is an example.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from abc import abstractmethod

@@ -4,8 +4,6 @@ Sums over private samples and predictions on queries are additive, so the runtim
 secure aggregation. Other outputs of a model, and metrics, can only be gathered.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass

@@ -1,7 +1,5 @@
 """The classifier of table statistics: linear discriminant analysis, plus naive Bayes."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Estimate a Gaussian copula from a table's histograms and second moments."""
 
-from __future__ import annotations
-
 import numpy as np
 import scipy
 

@@ -6,8 +6,6 @@ such a column from a measurement with the same range, so each client finds the g
 Taking the whole range for every column cost 8 hospitals of 100 patients .03 of AUROC.
 """
 
-from __future__ import annotations
-
 from fedkd._utils.arrays import Float64Array
 
 MAX_GAP = 2.0  # Features lie in [-1, 1].

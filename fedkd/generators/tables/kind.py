@@ -1,7 +1,5 @@
 """The statistics of a table, and the generator that is fitted to their sum."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

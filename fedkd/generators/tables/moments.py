@@ -1,7 +1,5 @@
 """Estimate the first and second moments of a table's features from noisy statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -79,7 +77,7 @@ class TableMoments:
     def columns(self) -> list[tuple[Marginal, Float64Array, slice]]:
         """Each column's distribution, its features, and their range among all features."""
         stops = np.cumsum([table.shape[1] for table in self.features]).tolist()
-        spans = map(slice, [0, *stops], stops)
+        spans = map(slice, [0, *stops], stops, strict=False)
         return list(zip(self.marginals, self.features, spans, strict=True))
 
     @cached_property

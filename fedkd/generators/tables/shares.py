@@ -32,8 +32,6 @@ could cancel the noise of all sites that have the same weight. A validation also
 a second draw could be averaged with the first.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple

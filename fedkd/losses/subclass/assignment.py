@@ -6,8 +6,6 @@
 3. Apply a softmax to the scores to get p(subclass | class).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """Null-space projection and per-class PCA (Loo et al., arXiv 2409.20449, sections 3.1 and 3.2)."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import numpy as np

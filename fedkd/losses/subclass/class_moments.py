@@ -1,7 +1,5 @@
 """Streaming computation of the weighted mean and covariance of each class's embeddings."""
 
-from __future__ import annotations
-
 import mmap
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The network and the classifier of the bag-of-words model."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

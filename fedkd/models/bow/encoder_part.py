@@ -1,7 +1,5 @@
 """The settings of the head that ``student.encoder`` adds; see :mod:`fedkd.models.combined`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from fedkd.models.base import Classifier, ModelConfig

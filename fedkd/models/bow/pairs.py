@@ -6,8 +6,6 @@ statistics and teachers therefore all count the people behind pairs with this mo
 single text, a rare word in a pair leaves no stem.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
 from itertools import chain

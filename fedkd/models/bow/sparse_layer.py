@@ -9,8 +9,6 @@ As in AdamW, the update is invariant to the scale of the loss. The bias is updat
 from a constant feature of 0.1.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from functools import cache

@@ -6,8 +6,6 @@ most one of them. Keeping all of a word's common character n-grams would be more
 server could chain their overlaps, and so spell a name that only one person uses.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Container, Hashable, Iterable, Mapping, Sequence
 from itertools import chain, pairwise

@@ -1,7 +1,5 @@
 """Sparse TF-IDF features of the hashed n-grams of :mod:`fedkd.models.bow.ngrams`."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass

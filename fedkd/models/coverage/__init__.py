@@ -6,8 +6,6 @@ for those on tokenizers, which depend on the model.
 :mod:`fedkd.data.checks.label_checks` examines labels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

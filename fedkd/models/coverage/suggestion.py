@@ -1,7 +1,5 @@
 """Which sentence encoder to recommend for some texts, without loading or downloading any."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

@@ -1,7 +1,5 @@
 """Estimates of how much text a model loses to truncation, unknown tokens and split words."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ a key must not be a loader's argument, nor name a file or a Python object on thi
 leads nowhere, because models load offline (:mod:`fedkd.models.hf.offline`).
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

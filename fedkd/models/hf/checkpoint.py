@@ -4,8 +4,6 @@ What a library makes of the files, such as a configuration with its defaults, ch
 release. The files do not, so saved models, approvals and architecture hashes all rest on them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

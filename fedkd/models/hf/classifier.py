@@ -1,7 +1,5 @@
 """A trained sequence classifier of the Transformers library."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Download files from the Hugging Face Hub, whose client is slow to import."""
 
-from __future__ import annotations
-
 import glob
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A classification head on a frozen sentence encoder."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Locate the files of a model or PEFT adapter, on disk or on the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

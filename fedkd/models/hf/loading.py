@@ -1,7 +1,5 @@
 """Loading of Transformers models and tokenizers from a directory or the Hugging Face Hub."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Container, Iterator

@@ -5,8 +5,6 @@ initialized, whatever ``USE_HUB_KERNELS`` says. They use PyTorch's own operation
 ``HF_HUB_OFFLINE`` would not do, since it also stops the downloads of other threads.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -10,8 +10,6 @@ A match proves that the checkpoint is the original. Without one it is refused, a
 could also be a library that renames the weights or rewrites the tokenizer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterator, Mapping

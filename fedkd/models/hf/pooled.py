@@ -15,8 +15,6 @@ All factors are powers of two, so loading recovers the trained weights exactly. 
 no such form. MPNet, for example, adds a position bias to every attention score.
 """
 
-from __future__ import annotations
-
 import copy
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """How much of a text an encoder can read, as far as its tokenizer tells."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Tokenization with dynamic padding, and tokenizer training."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Calling a user's module as a classifier, and inspecting its layers by a forward pass."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """The batches that a user's module gets for each input type."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, Literal, Self
 

@@ -4,11 +4,9 @@
 would therefore call the layer of the original, and its own layer would never be trained. Under
 differential privacy, one record could also change that layer's statistics for the next record.
 
-Such functions are replaced in the finished copy, since Python 3.14 ignores them in the memo of
+Such functions are replaced in the finished copy, since Python ignores them in the memo of
 ``deepcopy``. Every copy is then checked, and a module is refused if its copy is not independent.
 """
-
-from __future__ import annotations
 
 import weakref
 from collections import OrderedDict, defaultdict, deque
@@ -18,7 +16,7 @@ from copy import deepcopy
 from functools import partial
 from operator import attrgetter, is_
 from types import BuiltinMethodType, CellType, FunctionType, MethodType
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -27,11 +25,10 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
 from fedkd.models.modules.references import REFERENCES, Objects, own_parts, reachable, shared_state
 
-ModuleT = TypeVar("ModuleT", bound=nn.Module)
 MAX_COPIED_WEIGHTS = 2**20  # per parameter, since a large one is too slow to copy for each record
 
 
-def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
+def copy_module[ModuleT: nn.Module](module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
     """Copy a module, even with closures, lazy buffers or derived weights.
 
     Args:
@@ -77,7 +74,7 @@ def copy_module(module: ModuleT, shared: Sequence[Tensor] = ()) -> ModuleT:
 
 
 @contextmanager
-def isolated(module: ModuleT) -> Iterator[ModuleT]:
+def isolated[ModuleT: nn.Module](module: ModuleT) -> Iterator[ModuleT]:
     """Yield a copy for one private record, which then cannot affect the outputs for later ones.
 
     Even in evaluation mode, ``forward`` may update running statistics or draw random numbers.
@@ -157,5 +154,7 @@ def _replaced(value: Any, replacements: Objects) -> Any:
         return MethodType(replacements[id(value.__func__)], value.__self__)
     if isinstance(value, tuple):
         items = [_replaced(item, replacements) for item in value]
-        return value if all(map(is_, items, value)) else tuple.__new__(type(value), items)
+        return (
+            value if all(map(is_, items, value, strict=True)) else tuple.__new__(type(value), items)
+        )
     return replacements.get(id(value), value)

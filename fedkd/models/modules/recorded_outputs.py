@@ -4,11 +4,9 @@ Only a module's ``state_dict`` is saved. Its outputs also depend on its code, on
 this reads and on its other attributes, any of which can differ when it is loaded.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any, Self
 
@@ -18,7 +16,6 @@ from pydantic import BaseModel
 from torch import nn
 
 from fedkd._utils.arrays import Float64Array
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.random_state import own_random_state
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
@@ -39,13 +36,15 @@ OUTLIER_SCALE = 100  # of inputs that should move even a slow average or a runni
 _only_logs_changes = ContextVar("only_logs_changes", default=False)
 
 
-def only_log_changed_outputs(*, enabled: bool) -> AbstractContextManager[None]:
+@contextmanager
+def only_log_changed_outputs(*, enabled: bool) -> Iterator[None]:
     """Let modules with changed outputs load, for a deployed client that answers a request.
 
     One private sample can change a value that a teacher does not save, such as a running maximum.
     The coordinator would learn of that sample if the teacher then failed to load.
     """
-    return set_temporarily(_only_logs_changes, enabled)
+    with _only_logs_changes.set(enabled):
+        yield
 
 
 def report_changed_outputs(factory: str) -> None:
@@ -112,7 +111,7 @@ class RecordedOutputs(BaseModel, frozen=True):
         try:
             with _trial_copy(module, device) as copy:
                 logits = _logits(copy, batches, seed=0)
-        except (MemoryError, torch.OutOfMemoryError):
+        except MemoryError, torch.OutOfMemoryError:
             raise
         except Exception:  # The recorded module accepted these batches.
             return False

@@ -1,7 +1,5 @@
 """Find the objects that a module holds, and those that it shares with its copy."""
 
-from __future__ import annotations
-
 import dis
 import gc
 import random

@@ -9,8 +9,6 @@ only add noise. Both steps therefore start from even odds that the site needs no
 the student as far as the site's evidence says (Kass and Raftery, JASA 90(430), 1995).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

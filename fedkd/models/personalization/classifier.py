@@ -1,7 +1,5 @@
 """A personalized student as one classifier, which is saved and loaded like any other."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ code without bounds checks, so a wrong index would crash the process and a cycle
 The archive is therefore checked before skops reads it, and the estimator before it predicts.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import math

@@ -1,7 +1,5 @@
 """The fixed first stage of a table network: centering, IDF weights and bins of the numbers."""
 
-from __future__ import annotations
-
 from typing import Self
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Coefficients and decision trees of table models, in the data's own units."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """The settings of a multilayer perceptron on encoded table rows; see :mod:`.mlp_classifier`."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The classifier of a multilayer perceptron, and the encoded public rows that it starts from."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

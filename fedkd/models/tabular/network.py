@@ -16,8 +16,6 @@ The linear path is added to the last hidden layer, and not to the logits. The lo
 one linear layer of the embeddings, on which calibration, LELP and FedProto rely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import pairwise

@@ -7,8 +7,6 @@ It gets the rows as the user passed them, so that a pipeline finds its columns. 
 that treats all columns alike can get the scaled and one-hot encoded rows of the built-in ones.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress

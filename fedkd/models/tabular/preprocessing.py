@@ -1,7 +1,5 @@
 """Conversion of table rows to feature vectors, with scikit-learn and as an ONNX graph."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Any, Self

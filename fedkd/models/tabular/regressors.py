@@ -1,7 +1,5 @@
 """The regressors with which scikit-learn teachers correct a student in anchored rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

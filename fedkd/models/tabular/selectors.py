@@ -1,7 +1,5 @@
 """Find the parts of a user's estimator that refer to particular columns of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

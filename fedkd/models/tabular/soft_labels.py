@@ -5,8 +5,6 @@ label instead, and one that holds out rows would validate on samples that it tra
 sampling is switched off here, and repeated with whole samples.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Turn parsed table rows back into the DataFrame or array that a user's estimator expects."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Literal, Self
 

@@ -1,7 +1,5 @@
 """The features of a wide table, whose indicators are expanded one batch at a time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

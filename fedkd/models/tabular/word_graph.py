@@ -5,8 +5,6 @@ decomposition, and compares the words in that form. Unlike the student, it does 
 word from its misspelling with the other sigma.
 """
 
-from __future__ import annotations
-
 import sys
 import unicodedata
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A teacher that wraps a Python function, or a model that is a Python object."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

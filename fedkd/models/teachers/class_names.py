@@ -4,8 +4,6 @@
 mean the same at every entry point.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

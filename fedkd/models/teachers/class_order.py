@@ -3,8 +3,6 @@
 Many checkpoints call their classes ``LABEL_0``, ``LABEL_1`` and so on, and their users must guess.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import scipy
 

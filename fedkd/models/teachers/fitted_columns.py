@@ -4,8 +4,6 @@ scikit-learn refuses a DataFrame in another order, but LightGBM and many wrapper
 position, and predict nonsense without an error.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A trained Transformers image classifier as a teacher."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Find the arguments with which a Transformers pipeline was created, through its public methods."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from contextlib import suppress

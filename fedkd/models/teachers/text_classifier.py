@@ -4,8 +4,6 @@ All of them become a :class:`TextClassifier`. The same weights therefore give th
 probabilities, with dropout off and long texts truncated, however the user passed them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any

@@ -11,8 +11,6 @@ labels of a small cohort weigh less; see :func:`label_weight`. For how the serve
 teachers, see :mod:`fedkd.aggregation.anchored_targets`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Checkpoints from which interrupted training resumes exactly. A teacher's are private data."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Callable, Iterator, Mapping
@@ -15,7 +13,6 @@ from zipfile import ZipFile
 import torch
 from torch import Tensor, nn
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd._utils.files import atomic_open
 from fedkd._utils.remote_files import fetch, publish
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
@@ -35,7 +32,7 @@ def checkpointing(folder: Path, inputs: Callable[[], object]) -> Iterator[None]:
     The ``repr`` of ``inputs()`` must identify their data and loss: other checkpoints are ignored.
     """
     files: list[Path] = []
-    with set_temporarily(_STAGE, (folder / "checkpoints", inputs, files)):
+    with _STAGE.set((folder / "checkpoints", inputs, files)):
         yield
     for file in filter(Path.exists, files):
         file.unlink()

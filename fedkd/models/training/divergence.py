@@ -5,13 +5,11 @@ the weights and targets that the client trains on, so it could make training ove
 alone. A failed request would then reveal that the client has this record.
 """
 
-from __future__ import annotations
-
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
-from fedkd._utils.context_variables import set_temporarily
 from fedkd.errors import ModelError
 
 if TYPE_CHECKING:
@@ -21,9 +19,11 @@ DIVERGED = "diverged"  # the code of the error
 _IS_TOLERATED = ContextVar("tolerates_divergence", default=False)
 
 
-def tolerate_divergence() -> AbstractContextManager[None]:
+@contextmanager
+def tolerate_divergence() -> Iterator[None]:
     """Turn off :func:`check_divergence` inside the block, where a failure must not be visible."""
-    return set_temporarily(_IS_TOLERATED, True)
+    with _IS_TOLERATED.set(True):
+        yield
 
 
 def check_divergence(module: nn.Module | None = None, *, has_finite_outputs: bool = True) -> None:

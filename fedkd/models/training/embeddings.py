@@ -1,7 +1,5 @@
 """Extraction of a classifier's penultimate-layer embeddings and output weights."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

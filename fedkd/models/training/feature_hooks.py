@@ -1,7 +1,5 @@
 """Access to a student's penultimate-layer features during training, for feature distillation."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The loss with which a teacher learns from its client's labels."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from numpy.typing import ArrayLike

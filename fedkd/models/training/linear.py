@@ -9,8 +9,6 @@ Gaussian prior whose variance grows with K, since telling more classes apart tak
 A warm start is the mean of the prior, so it is not forgotten.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Minibatch training: the optimizer step, and the loop over epochs with early stopping."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The optimizer shared by all classifiers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any

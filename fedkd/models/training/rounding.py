@@ -6,8 +6,6 @@ the saved files know about the rounding. On the texts and tables that were tried
 to between a quarter and four fifths, and accuracy changed by at most 0.003.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Pretrained Transformers and timm backbones, frozen or fine-tuned."""
 
-from __future__ import annotations
-
 import inspect
 import shutil
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Batching and export of networks that take uint8 images of one shape."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A small convolutional network that is trained from scratch."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from copy import deepcopy

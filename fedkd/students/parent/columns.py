@@ -1,7 +1,5 @@
 """Translate between the inputs of a parent and a child, whose table may have gained columns."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

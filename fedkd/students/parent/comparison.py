@@ -1,7 +1,5 @@
 """Score a child beside its parent, on the run's test set and on those of earlier runs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property

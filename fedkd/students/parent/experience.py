@@ -1,7 +1,5 @@
 """How much a student has learned about each class, from which its weight as a parent follows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field

@@ -4,8 +4,6 @@ A table's cells come from the summary that its student keeps, and words from the
 parent then selects those that speak for each class. Embeddings are moved along its weights.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

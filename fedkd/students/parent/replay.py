@@ -5,8 +5,6 @@ those lack, such as a class or a site. So it also rehearses samples like the par
 generative replay (Shin et al., 2017). They stay on the server.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 

@@ -6,8 +6,6 @@ also join the statistics and the rounds, as a site of the server's. All classes'
 the same noise, and real rows place the border.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from fedkd._utils.arrays import Int64Array

@@ -1,7 +1,5 @@
 """Start a new student from its parent's weights, with further outputs for any new classes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -56,7 +54,7 @@ def inherit_weights(
             return _inherit_network(parent.module, student, classes)
         like = student.module.state_dict()
         student.module.load_state_dict(_widen(parent.module.state_dict(), like, classes, size))
-    except (IndexError, RuntimeError, ValueError):
+    except IndexError, RuntimeError, ValueError:
         return None
     return student
 

@@ -1,7 +1,5 @@
 """A run's copy of its parent, which reads the new run's samples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property

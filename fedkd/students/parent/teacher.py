@@ -5,8 +5,6 @@ and more columns. The parent speaks only about the odds among its own classes, g
 that it reads. The new job alone says how likely the new classes are, and what new columns add.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Load a topic modeling corpus from raw texts, an OCTIS directory or the synthetic generator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace

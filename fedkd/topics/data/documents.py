@@ -1,7 +1,5 @@
 """A corpus of documents, and the OCTIS directory format (Terragni et al., EACL 2021)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The synthetic ``generated:topics`` corpus, with known topics and class labels."""
 
-from __future__ import annotations
-
 import tomllib
 from functools import lru_cache
 from itertools import chain

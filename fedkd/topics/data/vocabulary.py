@@ -1,7 +1,5 @@
 """Select the vocabulary of a topic model, and count its words in documents."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

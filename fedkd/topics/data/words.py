@@ -1,7 +1,5 @@
 """Split documents into the words that describe their topics."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """NPMI and C_V topic coherence, from word co-occurrences in a sliding window."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain

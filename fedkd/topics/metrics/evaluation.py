@@ -1,7 +1,5 @@
 """Score a topic model: the coherence and diversity of its topics, and their match with classes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Inputs of a topic network: sparse bag-of-words counts and text embeddings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ CombinedTM (Bianchi et al., "Pre-training is a Hot Topic", ACL 2021) and ZeroSho
 "Cross-lingual Contextualized Topic Models with Zero-shot Learning", EACL 2021).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """The settings of a neural topic model, with all defaults resolved."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fedkd.errors import ScenarioError

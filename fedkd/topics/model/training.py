@@ -1,7 +1,5 @@
 """Train topic networks by stochastic variational inference."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -15,8 +15,6 @@ and ``at`` is the offset of a solver slot in the state arrays.
 Numba's cache only tracks the calling file, so touch sinkhorn.py after editing this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -11,8 +11,6 @@ Numba's loops do not keep a tile of accumulators in registers, so this loop is e
 Numba's cache only tracks the calling file, so touch sinkhorn.py after editing this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 For example, ``SimdBuilder.fma(a, b, c)`` emits a · b + c and returns the resulting LLVM value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

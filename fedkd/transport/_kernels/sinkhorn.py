@@ -17,8 +17,6 @@ Pairs are processed in ``NUM_SLOTS`` independent slots, which are refilled as pa
 result for a pair is bitwise independent of the rest of the batch.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

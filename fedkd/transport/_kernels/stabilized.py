@@ -12,8 +12,6 @@ If exp(−C/ε) would underflow, each pair uses a kernel that absorbs its curren
 E fits in the CPU cache, and an iteration costs two matrix-vector products and no log-sum-exp.
 """
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

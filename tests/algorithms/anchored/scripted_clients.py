@@ -1,7 +1,5 @@
 """Clients of anchored rounds that follow a script instead of training."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 
 import numpy as np

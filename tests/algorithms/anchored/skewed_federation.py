@@ -1,7 +1,5 @@
 """A skewed federation on which anchored rounds help, and clients that misbehave in them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

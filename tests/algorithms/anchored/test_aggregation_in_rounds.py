@@ -1,7 +1,5 @@
 """The method combines the teachers of every anchored round."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import numpy as np

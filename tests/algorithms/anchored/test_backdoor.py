@@ -1,7 +1,5 @@
 """The increase limit and the bound each resist the backdoor of one client in ten."""
 
-from __future__ import annotations
-
 import csv
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Clipping keeps one client from ruining anchored rounds, and says whom it has clipped."""
 
-from __future__ import annotations
-
 import weakref
 from dataclasses import replace
 

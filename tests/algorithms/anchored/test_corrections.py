@@ -1,7 +1,5 @@
 """Anchored teachers that are estimators, or networks with dropout and batch normalization."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """One client's validation cannot stop bounded rounds, nor undo them without a warning."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

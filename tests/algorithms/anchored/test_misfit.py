@@ -1,7 +1,5 @@
 """Anchored rounds name a client whose labels contradict the others', and no honest specialist."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Anchored rounds with estimators, with images on public queries, and with LELP."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """Runs in which nothing but probabilities leaves a client, and the summary of what did."""
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import combinations
 

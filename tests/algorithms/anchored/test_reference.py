@@ -1,7 +1,5 @@
 """Default anchored rounds equal their NumPy reference on random federations."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import numpy as np

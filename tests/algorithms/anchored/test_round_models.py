@@ -1,7 +1,5 @@
 """Which model a client trains in anchored rounds, and that `check` and `audit` agree with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Anchored rounds in whole runs: their gain, when they stop, and who takes part."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

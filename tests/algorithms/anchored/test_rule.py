@@ -1,7 +1,5 @@
 """A method's aggregation of anchored teachers, against closed forms and a linear program."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np
@@ -41,7 +39,9 @@ def rule(method, geometry="ordinal", **fields):
 
 
 def combine(rule, steps=STEPS):
-    return rule.combine(ANCHOR, map(Change, SIZES, SHARES, steps * SHARES[:, None, None]))
+    return rule.combine(
+        ANCHOR, map(Change, SIZES, SHARES, steps * SHARES[:, None, None], strict=True)
+    )
 
 
 def test_default_adds_up_the_changes():

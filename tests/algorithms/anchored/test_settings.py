@@ -1,7 +1,5 @@
 """The step size and the temperature of anchored rounds, in the built-in and the short version."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Which rounds follow a sequence of validation losses, with which steps, and which is kept."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """The sum of anchored teachers' changes, the strict bound on each, and when the rounds stop."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

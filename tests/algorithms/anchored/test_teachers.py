@@ -1,7 +1,5 @@
 """Anchored teachers of a linear model, against pooled logistic regression."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import numpy as np

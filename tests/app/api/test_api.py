@@ -1,7 +1,5 @@
 """The top-level Python API."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """fedkd neither depends on the state of the calling process nor changes it."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import threading

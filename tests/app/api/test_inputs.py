@@ -1,7 +1,5 @@
 """A run is identified by the contents of its input files."""
 
-from __future__ import annotations
-
 import json
 from contextlib import nullcontext
 from pathlib import Path

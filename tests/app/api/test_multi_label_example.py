@@ -1,7 +1,5 @@
 """The reductions in ``examples/multi_label.py``, and the refusals that point to them."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 from types import SimpleNamespace

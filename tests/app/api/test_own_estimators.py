@@ -1,7 +1,5 @@
 """Estimators that are not built in, as teachers."""
 
-from __future__ import annotations
-
 import json
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """Plain PyTorch modules, Datasets and arrays in ``fit`` and ``run``."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import re

@@ -1,7 +1,5 @@
 """Updating a student in a simulation: ``fit(parent=...)`` and ``fedkd run --from``."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import numpy as np

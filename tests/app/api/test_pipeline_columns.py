@@ -1,7 +1,5 @@
 """A user's pipeline gets the user's columns. The oracle is the same pipeline, fitted directly."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

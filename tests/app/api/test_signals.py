@@ -1,7 +1,5 @@
 """Signals: their groups and shapes at each entry point, and the guide with its example."""
 
-from __future__ import annotations
-
 import re
 import runpy
 import sys

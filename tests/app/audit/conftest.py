@@ -1,7 +1,5 @@
 """Fixtures for runs that can be audited, without baselines or a report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

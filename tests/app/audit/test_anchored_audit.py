@@ -1,7 +1,5 @@
 """The audit of a run with anchored rounds."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """End-to-end tests of the privacy audit of completed runs."""
 
-from __future__ import annotations
-
 import json
 import shutil
 

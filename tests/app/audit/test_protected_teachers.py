@@ -1,7 +1,5 @@
 """Tests of auditing runs that use a privacy mechanism."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests of the trials and attacks of `fedkd audit` that need a reference model."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for the centralized baseline's training data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from fedkd._utils.json_lines import write_rows

@@ -1,7 +1,5 @@
 """Baselines and site models, which are too costly to be a default for deep models."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.app.run.runner import pending_seeds, run_scenario

@@ -1,7 +1,5 @@
 """DP-FedAvg against Opacus, dp-accounting and the sensitivity of each unit of privacy."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from dataclasses import replace
 

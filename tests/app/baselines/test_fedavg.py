@@ -1,7 +1,5 @@
 """FedAvg and FedProx against gradient descent, and as baselines of a run."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

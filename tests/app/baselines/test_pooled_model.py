@@ -1,7 +1,5 @@
 """Regressions or trees replace the pooled baseline or a site's own model if they are better."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Execution of commands in this process, and a scenario for them."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import chdir, redirect_stderr, redirect_stdout
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """``fedkd calibrate``: temperature scaling of a saved student."""
 
-from __future__ import annotations
-
 import csv
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Output and exit codes of the command-line interface."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """``fedkd export``: its options, and ONNX."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The grouping of commands in ``--help``."""
 
-from __future__ import annotations
-
 import typer
 from typer.testing import CliRunner
 

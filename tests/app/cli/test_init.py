@@ -1,7 +1,5 @@
 """``fedkd init``: column inference and scenario generation."""
 
-from __future__ import annotations
-
 import csv
 import json
 import sys

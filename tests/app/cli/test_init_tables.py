@@ -1,7 +1,5 @@
 """``fedkd init`` on tables with the traits of real files: it is right, asks or refuses."""
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

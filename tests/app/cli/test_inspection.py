@@ -1,7 +1,5 @@
 """A run with a scikit-learn student, from `init` to its report, predictions and calibration."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import chdir
 

@@ -1,7 +1,5 @@
 """``fedkd schema``: the JSON Schema."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

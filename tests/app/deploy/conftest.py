@@ -1,7 +1,5 @@
 """Shared fixtures for the deployment tests."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A deployment of three clients that add shares of noise to a masked sum."""
 
-from __future__ import annotations
-
 from fedkd.federation.privacy.ledger import read_ledger
 from tests.app.deploy.reviews import configure, deploy_reviews
 

@@ -1,7 +1,5 @@
 """Enrolled deployment directories without running processes."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Deliver a run's student to a client without running services."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest import mock

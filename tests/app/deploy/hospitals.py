@@ -1,7 +1,5 @@
 """A deployment of four hospitals without public data."""
 
-from __future__ import annotations
-
 import json
 
 from tests.app.deploy.federation import init_deployment, set_policy

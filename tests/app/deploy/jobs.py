@@ -1,7 +1,5 @@
 """Helpers that submit, approve and run a deployment's jobs in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

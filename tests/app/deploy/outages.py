@@ -1,7 +1,5 @@
 """The real scheduler, ServerApp and clients in one process, with faults and a fake clock."""
 
-from __future__ import annotations
-
 import errno
 import io
 import math

@@ -1,7 +1,5 @@
 """A tiny deployment on product reviews, whose coordinator has only unlabeled texts."""
 
-from __future__ import annotations
-
 import csv
 import random
 import tomllib

@@ -1,7 +1,5 @@
 """A coordinator's side of several jobs for four hospitals, without training a student."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every algorithm goes on without an absent client, finishes with what it has, and says so."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

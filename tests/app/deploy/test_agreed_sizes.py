@@ -1,7 +1,5 @@
 """A size far above the others' needs the coordinator's word, whatever the order of admission."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """TLS certificates, node keys and connection diagnostics."""
 
-from __future__ import annotations
-
 import errno
 import shutil
 import socket

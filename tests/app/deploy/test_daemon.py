@@ -1,7 +1,5 @@
 """Starting, finding and stopping a background service, and rotating its log."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Enrollment with an untrusted coordinator, roster changes and the generated service files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """From a simulation to its job, and what a client's consent to an invitation does not cover."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tomllib

@@ -1,7 +1,5 @@
 """A site learns when it joins, or approves a later job, whether it can take part."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Preparation of the server and client directories of a classification deployment."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from dataclasses import replace

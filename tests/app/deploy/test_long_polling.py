@@ -1,7 +1,5 @@
 """The long-polling middleware of the SuperLink."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

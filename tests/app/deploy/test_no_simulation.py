@@ -1,7 +1,5 @@
 """A deployed client never loads the code of simulated adversaries and faults."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A job survives full disks and kills at every stage, and charges nobody twice."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

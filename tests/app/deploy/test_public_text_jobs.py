@@ -1,7 +1,5 @@
 """Deployed clients predict the public texts of a job, and fine-tune a sent student."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

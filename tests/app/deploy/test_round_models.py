@@ -1,7 +1,5 @@
 """Deployed rounds with fine-tuned networks: LoRA students, and teachers unlike the student."""
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 

@@ -1,7 +1,5 @@
 """The job queue's decisions, with stubs in place of the worker processes."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise

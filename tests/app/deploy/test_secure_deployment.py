@@ -1,7 +1,5 @@
 """Secure aggregation between clients that authenticate each other with node keys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

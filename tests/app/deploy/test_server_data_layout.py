@@ -1,7 +1,5 @@
 """Labeled server data in a deployment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Four hospitals train a student from a schema alone. The coordinator has no row at all."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

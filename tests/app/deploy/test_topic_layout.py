@@ -1,7 +1,5 @@
 """Preparation of the server and client directories of a topic modeling deployment."""
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Validation of data, settings and requests in a topic modeling deployment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

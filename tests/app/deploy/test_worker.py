@@ -1,7 +1,5 @@
 """The persistent client worker process and the validation of submitted runs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Helpers that create a small topic modeling deployment."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

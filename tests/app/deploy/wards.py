@@ -1,7 +1,5 @@
 """A tiny deployment on a table, whose coordinator has unlabeled rows."""
 
-from __future__ import annotations
-
 import json
 
 from tests.app.deploy.jobs import submit

@@ -1,7 +1,5 @@
 """The inline backend runs one task at a time in this process."""
 
-from __future__ import annotations
-
 import os
 import time
 from operator import floordiv

@@ -1,7 +1,5 @@
 """A Ray worker's copy of the driver's files, with the driver's service in this process."""
 
-from __future__ import annotations
-
 import pickle
 import shutil
 from contextlib import contextmanager, nullcontext

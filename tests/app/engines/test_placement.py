@@ -1,7 +1,5 @@
 """The resources that Ray reserves for each model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A Ray that fedkd starts is closed to others, sends nothing, and leaves no settings behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

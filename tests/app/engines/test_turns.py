@@ -1,7 +1,5 @@
 """The threads of Ray's driver, with a stand-in for Ray that runs each task when it is submitted."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import nullcontext

@@ -40,7 +40,9 @@ VECTORS = np.random.default_rng(0).normal(size=(len(LABELS), 2))
 
 
 def write_records(convert):
-    return lambda file: file.write_text(json.dumps(list(map(convert, TEXTS, LABELS)), indent=1))
+    return lambda file: file.write_text(
+        json.dumps(list(map(convert, TEXTS, LABELS, strict=True)), indent=1)
+    )
 
 
 def label_studio(text, label):

@@ -1,7 +1,5 @@
 """An instance of the user's subclass of a settings class either runs or is refused."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 from typing import Literal

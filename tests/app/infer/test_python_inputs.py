@@ -1,7 +1,5 @@
 """``fedkd.run`` and ``fedkd.plan`` with dicts, in-memory data and code."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

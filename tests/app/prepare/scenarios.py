@@ -1,7 +1,5 @@
 """Small classification scenarios, with and without public data."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

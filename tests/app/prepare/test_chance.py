@@ -1,7 +1,5 @@
 """After a run, the student is compared with a constant prediction."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """The check of data sizes against the memory of this machine."""
 
-from __future__ import annotations
-
 import resource
 
 import numpy as np

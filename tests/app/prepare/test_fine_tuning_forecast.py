@@ -1,7 +1,5 @@
 """What a user who waits for fine-tuning is told: its steps, its disk space and its progress."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

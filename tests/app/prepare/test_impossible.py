@@ -1,7 +1,5 @@
 """Tests that planning (`fedkd check`) rejects infeasible scenarios before any training."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that planning (`fedkd check`) reports data quality problems in user-supplied files."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the model, data and privacy checks that precede a classification run."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any

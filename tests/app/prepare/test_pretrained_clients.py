@@ -1,7 +1,5 @@
 """Clients that have both a pretrained teacher and labeled data."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pandas as pd

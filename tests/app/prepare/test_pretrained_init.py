@@ -1,7 +1,5 @@
 """Pretrained teachers in a scenario from ``fedkd init``, whose clients keep their texts private."""
 
-from __future__ import annotations
-
 from contextlib import chdir
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Class prototypes through the gate, in simulations and deployments."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

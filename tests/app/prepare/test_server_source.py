@@ -1,7 +1,5 @@
 """The server's labeled data are read, checked and profiled like a site's."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

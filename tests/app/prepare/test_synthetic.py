@@ -1,7 +1,5 @@
 """Simulations without public data, whose transfer set is drawn from a generator."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

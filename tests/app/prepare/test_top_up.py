@@ -1,7 +1,5 @@
 """A small public set is topped up by default, unless that is unfair, expensive or refused."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from torch import nn

@@ -1,7 +1,5 @@
 """Transfer set augmentation and the related warnings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Runs without a test set: unlabeled texts, or labeled data with ``test_size = 0``."""
 
-from __future__ import annotations
-
 from contextlib import chdir
 from pathlib import Path
 

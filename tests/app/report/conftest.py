@@ -1,7 +1,5 @@
 """Shared synthetic and stored run directories."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

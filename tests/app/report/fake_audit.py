@@ -1,7 +1,5 @@
 """Writers of synthetic audit results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A writer of run directories with metrics computed from synthetic predictions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """An HTML parser for assertions on reports."""
 
-from __future__ import annotations
-
 from html.parser import HTMLParser
 
 VOID = {"meta", "br", "wbr", "link", "img", "hr", "input"}

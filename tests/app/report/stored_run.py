@@ -9,8 +9,6 @@ regenerate them with::
 For results with chosen seeds, clients or methods, use ``fake_run.py`` instead.
 """
 
-from __future__ import annotations
-
 import shutil
 from contextlib import chdir
 from pathlib import Path

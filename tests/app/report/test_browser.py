@@ -1,7 +1,5 @@
 """Chromium tests of all report pages at mobile and desktop widths, in light and dark mode."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

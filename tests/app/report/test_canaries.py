@@ -1,7 +1,5 @@
 """Canaries in cells, categories, texts and paths reach the terminal, but no shareable file."""
 
-from __future__ import annotations
-
 import io
 import json
 import zipfile

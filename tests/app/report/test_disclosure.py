@@ -1,7 +1,5 @@
 """Every output says how many training samples were treated as public."""
 
-from __future__ import annotations
-
 import pytest
 from huggingface_hub import ModelCard
 

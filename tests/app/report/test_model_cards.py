@@ -1,7 +1,5 @@
 """The privacy guarantee in a model card's metadata."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from huggingface_hub import ModelCard

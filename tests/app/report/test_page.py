@@ -1,7 +1,5 @@
 """Tests of the HTML report: content, escaping and handling of missing data."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

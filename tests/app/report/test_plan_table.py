@@ -1,7 +1,5 @@
 """Tests of the terminal layout of ``fedkd check``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a model card and a run's summary say has left the clients."""
 
-from __future__ import annotations
-
 from fedkd.app.report.model_cards import describe_released
 from server.evaluation.result_file import released_contents
 

@@ -1,7 +1,5 @@
 """A real run still writes files like those in ``stored/``. If not, see ``stored_run.py``."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

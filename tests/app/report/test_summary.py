@@ -1,7 +1,5 @@
 """Tests of run summaries against hand-computed values and SciPy confidence intervals."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of terminal table layout at different widths."""
 
-from __future__ import annotations
-
 import math
 import re
 import shlex

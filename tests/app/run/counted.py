@@ -1,7 +1,5 @@
 """Plugins that train in their own ways, and an oracle that counts backward passes by party."""
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from typing import Literal

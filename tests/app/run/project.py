@@ -1,7 +1,5 @@
 """A small project in the working directory, for tests of sequences of commands."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import tomli_w

@@ -1,7 +1,5 @@
 """A plugin that reports no rounds, a small scenario, and an oracle for the models' accuracies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Whatever came before, ``runs/NAME`` is the run that an empty folder would give."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import chdir

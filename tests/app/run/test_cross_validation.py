@@ -1,7 +1,5 @@
 """``data.cv``: a student without a test set, and out-of-fold scores."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Commands report corrupted run directories as errors, without tracebacks."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

@@ -1,7 +1,5 @@
 """A full disk stops a simulation with that cause, and never becomes a client's dropout."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """The table has each row's true gradient steps and rounds, or says that they are unknown."""
 
-from __future__ import annotations
-
 import math
 import re
 import sys

@@ -1,7 +1,5 @@
 """The scores after each round are those of that round's models, and stay outside the protocol."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Private files are hidden from other users and from Git, and shared students are not."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """``RunResults.teachers`` reproduces the targets that students got, and rows say what they are."""
 
-from __future__ import annotations
-
 import cProfile
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Each row of a result is the experiment that its method would be alone."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import load_file

@@ -1,7 +1,5 @@
 """What ``runs/NAME`` stands for, what is computed again, and what survives that."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

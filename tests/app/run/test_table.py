@@ -1,7 +1,5 @@
 """Any algorithms share one table, on the same rows, and its columns mean the same in every row."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

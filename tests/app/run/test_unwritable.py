@@ -1,7 +1,5 @@
 """An output that cannot be written is named before any work."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """No command or method replaces or deletes a file that fedkd did not write."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import nullcontext
 from pathlib import Path

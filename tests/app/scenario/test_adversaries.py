@@ -1,7 +1,5 @@
 """Validation of ``[[adversary]]`` tables."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.app.run.task_type import get_task

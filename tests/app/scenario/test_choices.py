@@ -1,7 +1,5 @@
 """The plan makes every automatic choice, and leaves the scenario as the user wrote it."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from copy import deepcopy

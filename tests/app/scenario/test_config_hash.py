@@ -1,7 +1,5 @@
 """Properties of the configuration hash."""
 
-from __future__ import annotations
-
 import tomllib
 from typing import Any
 

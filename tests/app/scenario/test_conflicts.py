@@ -1,7 +1,5 @@
 """Feature compatibility. All expectations are written by hand."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from functools import cache
 from itertools import combinations, product

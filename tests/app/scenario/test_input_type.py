@@ -1,7 +1,5 @@
 """A module accepts any type of input, so it cannot tell which generator a scenario needs."""
 
-from __future__ import annotations
-
 import pytest
 from torch import nn
 

@@ -1,7 +1,5 @@
 """The documented table of methods and privacy settings agrees with ``fedkd check``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

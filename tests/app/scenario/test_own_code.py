@@ -1,7 +1,5 @@
 """No kind of own code passes for built-in code, whose results any later command would reuse."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

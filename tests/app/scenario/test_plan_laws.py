@@ -4,8 +4,6 @@ The keys come from the configuration's classes, so a new key is covered without 
 Nothing is trained, and no data are read.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Loading, overriding and validating scenario files."""
 
-from __future__ import annotations
-
 import json
 import tomllib
 from pathlib import Path

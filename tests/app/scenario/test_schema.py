@@ -1,7 +1,5 @@
 """The keys, types and defaults in the scenario reference."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from docs.scenario import format_default, type_name

@@ -1,7 +1,5 @@
 """A finished run opens although it has settings that were removed since."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

@@ -1,7 +1,5 @@
 """Synthetic sweep results and reports."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Sweeps over epsilon: their baselines, numbers and figure."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

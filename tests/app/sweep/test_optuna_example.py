@@ -1,7 +1,5 @@
 """The Optuna example selects a student on validation data."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of sweep planning and validation."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from itertools import product

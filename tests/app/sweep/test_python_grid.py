@@ -1,7 +1,5 @@
 """A sweep in Python accepts the objects of ``fedkd.run``, and shares results with the command."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

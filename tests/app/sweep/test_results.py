@@ -1,7 +1,5 @@
 """Tests of a grid's table and report."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

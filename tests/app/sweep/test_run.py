@@ -1,7 +1,5 @@
 """Tests of sweep execution and trial metrics."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A generated table with numbers, categories and missing values."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 

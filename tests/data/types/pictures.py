@@ -1,7 +1,5 @@
 """Generated images, and a scenario that classifies them."""
 
-from __future__ import annotations
-
 import numpy as np
 from PIL import Image
 

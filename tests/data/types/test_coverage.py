@@ -1,7 +1,5 @@
 """The coverage check on tables, and its use by each command."""
 
-from __future__ import annotations
-
 import json
 import warnings
 

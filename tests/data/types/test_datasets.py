@@ -1,7 +1,5 @@
 """PyTorch and Hugging Face Datasets are read with their classes, format and transform."""
 
-from __future__ import annotations
-
 import warnings
 
 import datasets

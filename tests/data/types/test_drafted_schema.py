@@ -1,7 +1,5 @@
 """A run without a complete schema drafts the one that ``fedkd init`` would."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Generated tables need no ``data.input_type``."""
 
-from __future__ import annotations
-
 import pytest
 
 import fedkd

@@ -1,7 +1,5 @@
 """Images with more than 8 bits, the layouts of folders and npz files, and their coverage check."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

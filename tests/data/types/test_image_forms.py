@@ -1,7 +1,5 @@
 """Images in the forms that users have, image classifiers as teachers, and moved image students."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Image inputs: decoding, storage, readers, and every command on an image folder."""
 
-from __future__ import annotations
-
 import base64
 import io
 import struct

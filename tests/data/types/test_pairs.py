@@ -1,7 +1,5 @@
 """Text pairs, on a task that cannot be solved from either text or from their joint words."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """An input type that is defined in one plugin file works in every part of a run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

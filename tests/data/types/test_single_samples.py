@@ -1,7 +1,5 @@
 """One sample in place of a batch is refused, and never read as several smaller samples."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A table gives the same predictions and warnings, whichever form it has."""
 
-from __future__ import annotations
-
 import warnings
 
 import numpy as np

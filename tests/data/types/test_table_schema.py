@@ -1,7 +1,5 @@
 """Tables with a declared or inferred schema, in scenarios, ``distill``, predictions and exports."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import polars

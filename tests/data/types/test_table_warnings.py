@@ -1,7 +1,5 @@
 """Users of ``distill`` and ``predict`` hear about columns and cells that a student misreads."""
 
-from __future__ import annotations
-
 import warnings
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tables: parsing, preprocessing, scikit-learn teachers and every command that reads them."""
 
-from __future__ import annotations
-
 import csv
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The exact class sums of projected features."""
 
-from __future__ import annotations
-
 from fedkd.generators.prototypes import ClassSumKind
 
 

@@ -1,7 +1,5 @@
 """Ledger entries for made-up releases."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd.federation.privacy.accountant import PrivacyEvent

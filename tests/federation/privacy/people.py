@@ -1,7 +1,5 @@
 """Neighboring datasets with several records per person."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

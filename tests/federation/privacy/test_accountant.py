@@ -1,7 +1,5 @@
 """Tests for privacy accounting and noise calibration."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """A policy's one list of allowed releases."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """A new privacy budget leaves out known people, however the next export spells their IDs."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import write_text

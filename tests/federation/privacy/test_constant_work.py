@@ -1,7 +1,5 @@
 """A schema cannot make one record cause extra work. The tests count calls, and never time."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

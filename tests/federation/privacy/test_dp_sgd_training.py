@@ -1,7 +1,5 @@
 """DP-SGD adds the noise that it is charged for, to its steps and to its intercepts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for estimating privacy cost and utility before a run."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.federation.privacy.forecast import (

@@ -1,7 +1,5 @@
 """Tests for composing ledger entries into an overall differential privacy guarantee."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import write_json

@@ -1,7 +1,5 @@
 """Extreme settings and crafted schemas with which a coordinator tries to defeat the DP noise."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from pydantic import ValidationError

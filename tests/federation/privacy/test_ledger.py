@@ -1,7 +1,5 @@
 """Tests for the hash-chained privacy ledger and for comparing client and server ledgers."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

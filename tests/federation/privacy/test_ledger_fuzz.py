@@ -1,7 +1,5 @@
 """Fuzz tests: a corrupt or forged ledger must either load or raise a ``FedkdError``."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Linear votes on text embeddings: their sensitivity, their budget, and what the server adds."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests for masking, secret sharing and quantization in secure aggregation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from scipy import stats

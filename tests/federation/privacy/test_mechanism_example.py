@@ -1,7 +1,5 @@
 """Run the custom mechanism example documented in ``fedkd.federation.privacy.mechanisms.base``."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

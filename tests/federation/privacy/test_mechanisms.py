@@ -1,7 +1,5 @@
 """Tests that the privacy mechanisms satisfy the assumptions of their privacy analyses."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """One record's effect under DP, for a user's modules with batch normalization."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """PATE trains any teacher, and no shard can fail or change more than its own vote."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Person-level DP: a person changes every DP release by at most what its noise is scaled to."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for parsing, validating, merging and describing privacy policies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Sensitivity and utility of class prototypes, on arrays."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

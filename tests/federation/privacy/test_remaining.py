@@ -1,7 +1,5 @@
 """The largest epsilon that still fits a budget."""
 
-from __future__ import annotations
-
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian
 

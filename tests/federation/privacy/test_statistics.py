@@ -1,7 +1,5 @@
 """A statistic from one plugin file gets validation, noise, masks, ledger entries and a review."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The forecast of a DP run's utility, against the outcome and in a job's review."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from sklearn.metrics import roc_auc_score

@@ -1,7 +1,5 @@
 """The declaration of private votes, and what the server estimates from them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import dp_accounting

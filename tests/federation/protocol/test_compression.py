@@ -1,7 +1,5 @@
 """Tests that compression is lossless, bounded, and counted correctly."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict

@@ -1,7 +1,5 @@
 """Tests for the quantized and top-k encodings of class probabilities."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

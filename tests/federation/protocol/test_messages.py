@@ -1,7 +1,5 @@
 """Tests for serializing and parsing releases, metrics and refusals."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from flwr.app import ConfigRecord, RecordDict

@@ -1,7 +1,5 @@
 """Tests for signing and verifying the receipts attached to client replies."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

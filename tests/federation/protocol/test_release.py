@@ -1,7 +1,5 @@
 """Tests for the server's validation of classification releases."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

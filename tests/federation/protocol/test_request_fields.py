@@ -1,7 +1,5 @@
 """Every request field that a client reads must be classified."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for signatures made with node keys."""
 
-from __future__ import annotations
-
 from fedkd.app.deploy.certificates import make_node_key
 from fedkd.errors import DeployError
 from fedkd.federation.protocol.signatures import sign, verify_signature

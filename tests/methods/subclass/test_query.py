@@ -1,7 +1,5 @@
 """Encoding and naming of follow-up queries."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from fedkd.losses.subclass.assignment import SubclassConfig

@@ -1,7 +1,5 @@
 """Properties of LELP's subclass construction (Loo et al., arXiv 2409.20449)."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given, settings

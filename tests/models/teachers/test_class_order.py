@@ -1,7 +1,5 @@
 """A simulation names a pretrained teacher whose classes are in the wrong order."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

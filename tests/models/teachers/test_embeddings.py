@@ -1,7 +1,5 @@
 """Pretrained classifiers give their embeddings, and so can teach with LELP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Each kind of existing model gives the same probabilities in ``distill``, ``run`` and ``fit``."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -204,7 +202,7 @@ def test_pipeline_with_unknown_internals_is_called_itself(kind, monkeypatch):
     def call(self, inputs, **options):
         steps = self._sanitize_parameters(**options)
         own = self._preprocess_params, {}, self._postprocess_params
-        return [self.run_single(x, *map(dict.__or__, own, steps)) for x in inputs]
+        return [self.run_single(x, *map(dict.__or__, own, steps, strict=True)) for x in inputs]
 
     monkeypatch.setattr("transformers.Pipeline.__call__", call)
     assert stock_settings(teacher) is None

@@ -1,7 +1,5 @@
 """A fitted teacher gets the columns that it was fitted on, whatever the table's order."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Tests of frozen teachers in the fedkd and Transformers formats."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 

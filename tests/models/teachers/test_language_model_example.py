@@ -1,7 +1,5 @@
 """The example that turns a language model into a teacher."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of class mapping and callable teachers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

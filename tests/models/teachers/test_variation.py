@@ -1,7 +1,5 @@
 """The warning about teachers whose predictions barely vary."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """Helpers that interrupt training between epochs."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from unittest import mock
 

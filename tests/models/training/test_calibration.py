@@ -1,7 +1,5 @@
 """Tests of temperature estimation for calibration."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Interrupted training resumes from its checkpoint with an identical result."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

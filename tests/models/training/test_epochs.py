@@ -1,7 +1,5 @@
 """Epochs that the user wrote are a maximum for every model. Defaults keep a minimum of steps."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Fine-tuning defaults: the linear probe, learning rates, minimum steps and LoRA."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

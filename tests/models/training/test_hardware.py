@@ -1,7 +1,5 @@
 """Devices, threads, memory settings and data-parallel training."""
 
-from __future__ import annotations
-
 import os
 import pickle
 

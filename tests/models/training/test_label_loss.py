@@ -1,7 +1,5 @@
 """The teachers' transport loss, and the simulation of biased raters."""
 
-from __future__ import annotations
-
 import numpy as np
 import ot
 import pytest

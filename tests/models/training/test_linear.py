@@ -1,7 +1,5 @@
 """Tests of full-batch L-BFGS for linear models, and of the shortcuts for small clients."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

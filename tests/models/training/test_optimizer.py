@@ -1,7 +1,5 @@
 """Tests of the optimizer and of sparse embedding updates."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

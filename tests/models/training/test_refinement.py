@@ -1,7 +1,5 @@
 """How anchored rounds continue from a fine-tuned student: gently, and without idle work."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

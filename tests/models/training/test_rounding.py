@@ -1,7 +1,5 @@
 """Rounded students compress well, predict as before, and are the ones that the server measures."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 
 import numpy as np

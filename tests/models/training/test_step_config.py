@@ -1,7 +1,5 @@
 """Tests of LoRA, warmup, gradient accumulation and clipping."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of folding a calibration temperature into a classifier's output layer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A transformer's inference is batched by tokens, within the memory of its training."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

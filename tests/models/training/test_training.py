@@ -1,7 +1,5 @@
 """Tests of the training loop: early stopping, the validation split and batching."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -5,8 +5,6 @@ queries at another record. Only the operator can therefore accept one. That chan
 client's data nor how its labels are read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from pathlib import Path
 

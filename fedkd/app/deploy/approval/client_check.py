@@ -3,8 +3,6 @@
 ``fedkd check`` runs them, so that an operator finds a mistake before the first job waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import chdir
 from dataclasses import replace

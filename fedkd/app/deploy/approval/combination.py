@@ -1,7 +1,5 @@
 """Tell the operator what a job could reveal together with the client's other jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 
 from fedkd.app.deploy.approval.job_plan import JobPlan

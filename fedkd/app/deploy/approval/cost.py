@@ -5,8 +5,6 @@ estimate uses only the job and declared sizes, and is made before any of them is
 rough, and leaves out what the operator chose: the size of the teacher and of pretrained models.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Teachers and releases are reused by version number. File hashes only serve to st
 files were edited without a refresh from approving jobs with an outdated teacher.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from contextlib import chdir

@@ -4,8 +4,6 @@ The coordinator sees them without noise, and ε does not cover them, so they nev
 by themselves.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path

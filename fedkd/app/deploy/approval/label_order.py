@@ -8,8 +8,6 @@ The client refuses such a change of its own list until the operator confirms it 
 it declares no list, it refuses a job whose order would move its rows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -9,8 +9,6 @@ The training and test files are compared with all earlier cohorts:
   So does another ``group_column`` than before, with which earlier people cannot be recognized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Collect all the reasons for which a client refuses a job, so that one review shows them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

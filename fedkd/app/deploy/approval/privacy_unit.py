@@ -1,7 +1,5 @@
 """A deployed client's privacy unit, which its own files decide and a job can only strengthen."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path

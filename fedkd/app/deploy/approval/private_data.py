@@ -1,7 +1,5 @@
 """Read a client's private files for a job, and link its runs to a single copy of them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Describe what a job asks of a client, and what that costs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from contextlib import chdir

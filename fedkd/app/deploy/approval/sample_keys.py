@@ -3,8 +3,6 @@
 Reading them needs no valid job, since one that an earlier version stored may be invalid.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

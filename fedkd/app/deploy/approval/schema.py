@@ -3,8 +3,6 @@
 An operator accepts a schema by pinning it in ``client.toml``, or by approving a job that has it.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Sequence

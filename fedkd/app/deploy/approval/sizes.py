@@ -1,7 +1,5 @@
 """The sizes of samples and models, from which a client estimates the cost of a job."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise

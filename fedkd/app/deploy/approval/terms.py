@@ -1,7 +1,5 @@
 """List a job's settings and public data: all of them, their changes, or a summary."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -6,8 +6,6 @@ those, since it may never have received the transfer set. It compares the rest. 
 checks that the weights have the shapes that the saved settings imply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path

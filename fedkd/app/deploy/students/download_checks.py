@@ -8,8 +8,6 @@ what the coordinator has fitted or written: weights, scaling, vocabularies, a to
 and the model card. For a job that the client has not decided on, a student only has to load.
 """
 
-from __future__ import annotations
-
 import json
 import unicodedata
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Download a completed job's students to a client. Nothing about its data is sent or spent."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Jobs are ordered by the time of submission that the server has written into each
 job's ID, so it does not depend on the client's clock, on file times or on the order of downloads.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path

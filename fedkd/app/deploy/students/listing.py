@@ -1,7 +1,5 @@
 """The files of a completed job's students, as the server offers them to its clients."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Start a job from the students of an earlier one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

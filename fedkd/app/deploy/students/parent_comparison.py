@@ -1,7 +1,5 @@
 """Compare a retrained student with its parent on a client's own data. The result is not sent."""
 
-from __future__ import annotations
-
 from contextlib import chdir
 from pathlib import Path
 

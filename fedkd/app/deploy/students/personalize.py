@@ -1,7 +1,5 @@
 """Personalize a student in a client's directory, and compare it with the client's own model."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, chdir

@@ -1,11 +1,9 @@
 """Deployment setup that classification and topic modeling share, for one seed of a job."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from fedkd.app.scenario.sections import BaseScenario
 from fedkd.data.samples import Samples
@@ -16,11 +14,9 @@ from fedkd.federation.protocol.job import PublicData
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.step import Step
 
-ScenarioT = TypeVar("ScenarioT", bound=BaseScenario)
-
 
 @dataclass(frozen=True)
-class ServerSetup(ABC, Generic[ScenarioT]):
+class ServerSetup[ScenarioT: BaseScenario](ABC):
     """Setup of a deployed server. Each task adds its own public data and files.
 
     Attributes:
@@ -57,7 +53,7 @@ class ServerSetup(ABC, Generic[ScenarioT]):
         """Return the fields of :class:`PublicData` that only this task uses."""
 
 
-class ClientSetup(ABC, Generic[ScenarioT]):
+class ClientSetup[ScenarioT: BaseScenario](ABC):
     """Setup of a deployed client. Each task reads its own data and declares its own queries.
 
     Args:

@@ -1,7 +1,5 @@
 """The rule that a job with DP publishes no value that was drafted from private rows."""
 
-from __future__ import annotations
-
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ScenarioError

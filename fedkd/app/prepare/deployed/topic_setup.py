@@ -1,7 +1,5 @@
 """Prepare the server and client directories of a topic modeling deployment."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

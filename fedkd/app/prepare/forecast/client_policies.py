@@ -1,7 +1,5 @@
 """Resolve the clients' privacy policies and forecast their privacy cost before a run."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence

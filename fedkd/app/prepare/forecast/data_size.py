@@ -3,8 +3,6 @@
 The sizes are lower bounds or rough estimates, so a job that passes can still run out of memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Count what a schedule asks of a client, as its ledger will, and compare that with its limits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

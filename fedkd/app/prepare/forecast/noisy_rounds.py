@@ -1,7 +1,5 @@
 """Explain the number of rounds that share a DP budget, and what they cost a client."""
 
-from __future__ import annotations
-
 from fedkd.app.prepare.forecast.cpu_time import seconds_per_record
 from fedkd.errors import Notice
 from fedkd.federation.plan import BasePlan

@@ -1,7 +1,5 @@
 """The privacy unit of each simulated client, and the dataset size that goes with it."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from fedkd.app.scenario.config import Scenario

@@ -1,7 +1,5 @@
 """Forecast from public facts whether a privacy budget leaves enough signal for a useful model."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator, Sequence

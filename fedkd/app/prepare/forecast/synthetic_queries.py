@@ -1,7 +1,5 @@
 """Plan a transfer set that is drawn from a generator, and describe it for ``fedkd check``."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace

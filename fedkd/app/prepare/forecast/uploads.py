@@ -1,7 +1,5 @@
 """Estimate a client's upload in bytes as its ledger counts it: with framing, before compression."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

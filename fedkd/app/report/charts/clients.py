@@ -1,7 +1,5 @@
 """Charts of the label geometry, the data partition and the duration of each stage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING

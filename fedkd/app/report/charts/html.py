@@ -1,7 +1,5 @@
 """Data for the responsive HTML charts that ``templates/macros.html`` renders."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

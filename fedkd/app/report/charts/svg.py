@@ -5,8 +5,6 @@ Matplotlib is imported on first use, since that takes longer than writing most r
 Figures are never scaled, so that text stays legible. A width of ``PANEL_SIZE`` fits a phone screen.
 """
 
-from __future__ import annotations
-
 import re
 import warnings
 from collections.abc import Callable, Sequence

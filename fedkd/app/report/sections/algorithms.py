@@ -1,7 +1,5 @@
 """Report section that compares algorithms: their table, and their accuracy after each round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Privacy audit results as a report section and as terminal tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Report section on how the students were calibrated, with their reliability diagrams."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from fedkd.app.report.parts import render_template

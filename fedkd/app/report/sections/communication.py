@@ -1,7 +1,5 @@
 """Report section on accuracy against communication, for runs with FedAvg or FedProx."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Report section with confusion matrices, or the most often confused pairs of many classes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Report section for two classes: ROC, precision-recall and calibration curves, and thresholds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Report section on rounds: each one's scores, and the kept round or each client's gain."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import Any

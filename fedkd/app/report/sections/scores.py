@@ -1,7 +1,5 @@
 """Report section with the metrics of every model, for classifiers and topic models."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from fedkd.app.report.metrics import Metric, ScoreGroup, ScoreRow, bootstrap_error_cell, score_cell

@@ -1,7 +1,5 @@
 """Report section that compares each site's own model with the student on that site's test data."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from fedkd.app.report.metrics import ScoreCell, ScoreGroup, ScoreRow

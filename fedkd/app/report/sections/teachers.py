@@ -1,7 +1,5 @@
 """Report section on what shaped each student: teacher weights, corrections and solver."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby

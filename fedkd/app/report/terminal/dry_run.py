@@ -1,7 +1,5 @@
 """The dry run of a scenario, as printed by ``fedkd check``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from textwrap import fill

@@ -1,7 +1,5 @@
 """Terminal output of ``fedkd ledger``: the data each client sent and its privacy cost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fedkd._utils.logs import printable

@@ -1,7 +1,5 @@
 """The last lines of a run's summary: where its student and its report are, and how to use them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from contextlib import suppress

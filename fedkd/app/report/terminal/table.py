@@ -1,7 +1,5 @@
 """Print tables and notes that adapt to the terminal width."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The HTML report of a topic modeling run: its topics first, and then their metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Summarize a topic modeling run: its topics, and their metrics across seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from textwrap import fill
 

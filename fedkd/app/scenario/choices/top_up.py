@@ -5,8 +5,6 @@ carry what they know. The plan does not know how many public samples there are, 
 whether to top them up. :mod:`fedkd.app.prepare.transfer_set` turns that into a number.
 """
 
-from __future__ import annotations
-
 from fedkd.app.scenario.choices.draft import Draft
 from fedkd.app.scenario.generators import input_type, sums_public_table
 from fedkd.app.scenario.sections import ClassificationTables

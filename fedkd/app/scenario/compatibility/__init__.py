@@ -6,8 +6,6 @@ declarations of these releases, and lists the others. ``docs/compatibility.md`` 
 both. Checks that need data or a built model belong to a task's plan instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fedkd.app.scenario.compatibility import features

@@ -1,7 +1,5 @@
 """Functions that find the settings with which a scenario turns a feature on."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

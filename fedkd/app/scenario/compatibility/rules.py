@@ -1,7 +1,5 @@
 """The pairs of features that cannot be combined, and why."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from fedkd.app.scenario.compatibility import features as f

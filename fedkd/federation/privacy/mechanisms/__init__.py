@@ -4,8 +4,6 @@ Start at :mod:`.base`, which has the interface and an example. :mod:`.dp_sgd` ad
 teacher's training, :mod:`.pate` to its predictions, and :mod:`.gaussian` to sums over records.
 """
 
-from __future__ import annotations
-
 from fedkd._utils.registry import Registry
 from fedkd.federation.privacy.mechanisms.base import Mechanism
 

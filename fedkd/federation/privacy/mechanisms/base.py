@@ -35,8 +35,6 @@ Then select it in a scenario or in a client's policy::
     mechanism = { name = "noisy-label" }
 """
 
-from __future__ import annotations
-
 import re
 from abc import abstractmethod
 from collections.abc import Callable, Sequence

@@ -14,8 +14,6 @@ At person level, both sums are over people, each of whom adds the mean of their 
 gradients or residuals. A mean is within the same bounds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -6,8 +6,6 @@ client level, a client scales all its values to that norm, whatever the statisti
 person level, :func:`~fedkd.federation.privacy.people.sum_over_people` gives a person that norm.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from pydantic import Field

@@ -11,8 +11,6 @@ This holds for any learning algorithm that sees only its own shard and public sa
 one more outcome of that algorithm: the sub-teacher abstains, and only the local log says so.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

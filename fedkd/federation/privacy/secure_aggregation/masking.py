@@ -14,8 +14,6 @@ who masks with whom.
 array([10], dtype=uint32)
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re
@@ -126,7 +124,7 @@ def confirms_list(key: str, digest: bytes, signature: str) -> bool:
     try:
         public = Ed25519PublicKey.from_public_bytes(bytes.fromhex(key))
         public.verify(bytes.fromhex(signature), digest)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

@@ -9,8 +9,6 @@ values with only that share. Each sum therefore gets a new draw. Since draws can
 client sends its statistics to only one such sum per job, which the server reuses for all seeds.
 """
 
-from __future__ import annotations
-
 from fedkd.federation.privacy.allow_list import SHARED_NOISE
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.secure_aggregation.sizes import parse_sizes

@@ -10,8 +10,6 @@ verified. Instead, the server checks each reconstructed secret against its owner
 True
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Mapping, Sequence

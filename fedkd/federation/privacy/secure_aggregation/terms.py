@@ -4,8 +4,6 @@ The server proposes them. Each client checks them against its own policy and sig
 keys. The package's docstring has the security argument.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping

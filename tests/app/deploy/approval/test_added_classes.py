@@ -1,7 +1,5 @@
 """A new class is a change in the job. A client's data, labels and budget stay what they were."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import read_json, write_json

@@ -1,7 +1,5 @@
 """A table that gains a column still has the same people."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.app.deploy.approval.data_version import refresh_data

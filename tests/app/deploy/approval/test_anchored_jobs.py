@@ -1,7 +1,5 @@
 """Anchored rounds in deployed jobs: consent, the default bound, and the review's warning."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.algorithms.anchored import TEACHING, VALIDATION

@@ -1,7 +1,5 @@
 """Review and approval of jobs, and the reuse of teachers and releases between jobs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

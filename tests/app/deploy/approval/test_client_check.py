@@ -1,7 +1,5 @@
 """``fedkd check`` finds the mistakes for which a client would refuse every job."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Client-level DP is a unit of the Gaussian mechanism. In fedkd 0.3.0, it was a mechanism."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each client validates its own table against the schema that it accepted."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

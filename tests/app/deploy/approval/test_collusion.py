@@ -1,7 +1,5 @@
 """The worst-case epsilon of distributed noise is shown, and limited by the client's policy."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

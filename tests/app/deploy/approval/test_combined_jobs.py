@@ -1,7 +1,5 @@
 """Two jobs on the same data need the operator unless both have DP, and the review says why."""
 
-from __future__ import annotations
-
 import shutil
 import tomllib
 from pathlib import Path

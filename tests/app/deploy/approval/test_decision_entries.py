@@ -1,7 +1,5 @@
 """Approvals and refusals are signed entries of a client's ledger, which spend nothing."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """A deployed client sends nothing without DP unless its operator has consented."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.file_hashes import hash_directory

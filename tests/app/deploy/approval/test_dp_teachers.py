@@ -1,7 +1,5 @@
 """DP-SGD and PATE teachers share one budget with the statistics behind their queries."""
 
-from __future__ import annotations
-
 import dp_accounting
 import pytest
 

@@ -1,7 +1,5 @@
 """Subclasses and embeddings leave a client only as far as its operator has agreed to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Clients that outgrow their agreed size lose weight, and nothing else."""
 
-from __future__ import annotations
-
 import pytest
 
 import fedkd

@@ -1,7 +1,5 @@
 """A job cannot add classes to the pinned ones, or demand any amount of memory and time."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 import numpy as np

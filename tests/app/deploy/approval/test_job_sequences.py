@@ -1,7 +1,5 @@
 """A coordinator submits any sequence of jobs, and withholds any of them from any client."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections import Counter

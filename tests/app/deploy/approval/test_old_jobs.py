@@ -1,7 +1,5 @@
 """A stored job keeps its ID, which ledgers and approvals refer to, also with a removed field."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 

@@ -4,8 +4,6 @@ Each directory in ``ledgers_0_2/`` is the state of a client after one job with t
 ``ledgers_0_5/`` has two topic jobs, which sent the same noisy word counts at an epsilon of 40.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

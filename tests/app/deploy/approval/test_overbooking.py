@@ -1,7 +1,5 @@
 """Approval reserves no budget, so a job that no longer fits is refused before it spends any."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd.errors import BudgetError

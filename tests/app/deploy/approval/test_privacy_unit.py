@@ -1,7 +1,5 @@
 """A deployed client decides who its people are, and never overstates what protects them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

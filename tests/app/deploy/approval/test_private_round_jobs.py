@@ -1,7 +1,5 @@
 """Deployed clients let votes share the budget of their statistics, and never spend more."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import read_arrays

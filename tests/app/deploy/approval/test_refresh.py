@@ -1,7 +1,5 @@
 """``refresh`` keeps the declared size current, and says which samples are not new."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A review describes what this client would do, which can differ from what the job asks for."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.file_hashes import hash_directory

@@ -1,7 +1,5 @@
 """A job has only rows that the user declared public, whichever command wrote its scenario."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

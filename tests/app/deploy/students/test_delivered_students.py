@@ -1,7 +1,5 @@
 """A client accepts every kind of student that its job can train, and none with other settings."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import chdir
 from unittest import mock

@@ -1,7 +1,5 @@
 """Personalization embeds no sample twice, whatever the batch sizes of its models."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """A client downloads a finished job's student from an untrusted server."""
 
-from __future__ import annotations
-
 import shutil
 from unittest import mock
 

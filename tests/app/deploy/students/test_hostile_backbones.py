@@ -1,7 +1,5 @@
 """A coordinator sends image students other than the approved one."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 

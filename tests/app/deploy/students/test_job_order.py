@@ -1,7 +1,5 @@
 """A client's student goes back to an older job only if its operator asks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Month two: a job starts from an earlier student, on grown data or a new cohort."""
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -1,7 +1,5 @@
 """An update with a new class spends the same budget, and its simulation states the same epsilon."""
 
-from __future__ import annotations
-
 import re
 
 import pandas as pd

@@ -1,7 +1,5 @@
 """A client that inflates its weight, and a server that tries to fill a client's ledger."""
 
-from __future__ import annotations
-
 import pytest
 
 from fedkd._utils.files import read_json

@@ -1,7 +1,5 @@
 """Jobs and requests that no honest server sends, aimed at the approval and its limits."""
 
-from __future__ import annotations
-
 import json
 
 import numpy as np

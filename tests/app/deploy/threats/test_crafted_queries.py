@@ -1,7 +1,5 @@
 """A coordinator crafts the queries, the open-set background and the column types of a job."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """A coordinator proposes terms of a secure sum that differ from the job and the roster."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Class prototypes whose noise is shared among the clients of a secure aggregation."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from dp_accounting import get_epsilon_gaussian, get_sigma_gaussian

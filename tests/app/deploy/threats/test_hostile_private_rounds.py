@@ -1,7 +1,5 @@
 """A coordinator crafts the scores of rounds under DP, or gives the clients different ones."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A coordinator tries to single out one deployed client in the secure sums of anchored rounds."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from pathlib import Path

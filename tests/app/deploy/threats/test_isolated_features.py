@@ -4,8 +4,6 @@ Only some processors round a sample according to its position in a batch. These 
 watch the size of each batch that reaches a frozen network, which works on any processor.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A server cannot get more releases by repeating a query in another budget, seed or split."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

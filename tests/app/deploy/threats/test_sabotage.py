@@ -1,7 +1,5 @@
 """One client cannot waste the others' lifetime budget, and a job can spend a part of it."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

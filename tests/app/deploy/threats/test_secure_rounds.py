@@ -1,7 +1,5 @@
 """A coordinator who chooses the consensus must not be able to cancel teachers between two sums."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Attacks on a masked sum of six hospitals that share the noise in their statistics."""
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Attacks by a coordinator who chooses the jobs, the public data and every request."""
 
-from __future__ import annotations
-
 import json
 import random
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attacks on additive statistics by a coordinator who chooses the jobs and every request."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A coordinator must not tell two neighboring tables of a DP client apart, except through noise."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

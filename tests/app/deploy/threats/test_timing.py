@@ -1,7 +1,5 @@
 """A coordinator tries to read a record from how long DP training takes."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import numpy as np
