@@ -4,13 +4,13 @@ python3 dev.py quickstart    Install fedkd and run the example scenario.
 python3 dev.py test --quick  Lint, and test only the core. Use this while you edit.
 python3 dev.py test          Lint, type-check and run the fast, offline tests.
 python3 dev.py test --slow   Also run the slow tests and those that download models.
-python3 dev.py test --lowest Run the tests on the minimum versions instead, in .venv-lowest.
 python3 dev.py test --newest Use the newest allowed versions instead, in .venv-newest.
 
 Extra arguments are passed to the last step, as in `python3 dev.py test tests/methods -x`.
 Set FEDKD_VENV to change the location of the environment (default: .venv).
 """
 
+# Any Python may start this script, and must get far enough to hand over to the right one.
 from __future__ import annotations
 
 import hashlib
@@ -27,15 +27,16 @@ from pathlib import Path
 from subprocess import DEVNULL
 
 ROOT = Path(__file__).resolve().parent
-PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14")
-UNPINNED = {"--lowest": ".venv-lowest", "--newest": ".venv-newest"}  # with their environments
-DEFAULT_ENVIRONMENT = next((UNPINNED[flag] for flag in sys.argv if flag in UNPINNED), ".venv")
+PYTHON_VERSION = (ROOT / ".python-version").read_text("utf-8").strip()
+DEFAULT_ENVIRONMENT = ".venv-newest" if "--newest" in sys.argv else ".venv"
 ENVIRONMENT = Path(os.environ.get("FEDKD_VENV", ROOT / DEFAULT_ENVIRONMENT)).resolve()
 SCRIPTS = ENVIRONMENT / ("Scripts" if os.name == "nt" else "bin")
 PYTHON = SCRIPTS / ("python.exe" if os.name == "nt" else "python")
 CONSTRAINTS = ROOT / "constraints.txt"
 STAMP_FILE = "fedkd-installed"
 CPU_WHEELS = "https://download.pytorch.org/whl/cpu"
+# Its cap on `datasets` would hold back Transformers, and its partitioners work with the latest.
+UNCAPPED_TEST_PACKAGE = "flwr-datasets"
 RUFF = [["ruff", "check", "."], ["ruff", "format", "--check", "."]]
 LINT = [*RUFF, ["lint-imports"]]
 CHECKS = [*LINT, ["mypy"]]
@@ -64,22 +65,19 @@ def main(arguments: list[str]) -> int:
     task, *options = arguments
     # Without a bytecode cache, every subprocess would compile its imports again.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    is_lowest = "--lowest" in options
-    unpinned = UNPINNED.keys() & options
-    if unpinned and (task != "test" or len(unpinned) > 1):
-        print("--lowest and --newest only apply to `test`, and exclude each other.")
+    is_unpinned = "--newest" in options
+    if is_unpinned and task != "test":
+        print("--newest only applies to `test`.")
         return 2
-    if "--quick" in options and {"--slow", "--lowest"} & set(options):
-        print("--quick cannot be combined with --slow or --lowest.")
+    if "--quick" in options and "--slow" in options:
+        print("--quick cannot be combined with --slow.")
         return 2
-    # The minimum versions have no wheels for newer Pythons.
-    versions = PYTHON_VERSIONS[:1] if is_lowest else PYTHON_VERSIONS
-    if f"{sys.version_info[0]}.{sys.version_info[1]}" not in versions:
-        return run_with_other_python(versions, arguments)
-    if not prepare_environment(versions):
+    if f"{sys.version_info[0]}.{sys.version_info[1]}" != PYTHON_VERSION:
+        return run_with_other_python(arguments)
+    if not prepare_environment():
         return 1
     extras = "[test]" if task == "test" else ""
-    is_installed = install_unpinned(is_lowest) if unpinned else ensure_environment(extras)
+    is_installed = install_unpinned() if is_unpinned else ensure_environment(extras)
     if not is_installed:
         print("The installation failed. See pip's message above and docs/index.md.")
         return 1
@@ -87,19 +85,18 @@ def main(arguments: list[str]) -> int:
         return run_steps(steps(task, options))
 
 
-def run_with_other_python(versions: tuple[str, ...], arguments: list[str]) -> int:
-    """Run this script with one of the versions from the PATH, or say how to get one."""
-    print(f"This needs Python {' or '.join(versions)}, not {sys.version.split()[0]}.")
-    for name in (*(f"python{version}" for version in reversed(versions)), "python3", "python"):
+def run_with_other_python(arguments: list[str]) -> int:
+    """Run this script with the supported Python from the PATH, or say how to get it."""
+    for name in (f"python{PYTHON_VERSION}", "python3", "python"):
         for folder in os.get_exec_path():
             python = shutil.which(name, path=folder)
             # pyenv puts commands on the PATH that fail unless their version is selected.
-            if python and python_version(python) in versions:
-                print(f"Using {python} instead.", flush=True)
+            if python and python_version(python) == PYTHON_VERSION:
+                print(f"Using {python}, since fedkd needs Python {PYTHON_VERSION}.", flush=True)
                 return subprocess.call([python, ROOT / "dev.py", *arguments])
     print(
-        f"Install Python {versions[-1]} with your package manager, from python.org or with "
-        f"`uv python install {versions[-1]}`. Put it on your PATH, and repeat this command."
+        f"fedkd needs Python {PYTHON_VERSION}, not {sys.version.split()[0]}. Install it with "
+        f"`uv python install {PYTHON_VERSION}`, put it on your PATH, and repeat this command."
     )
     return 2
 
@@ -108,23 +105,23 @@ def output_of(*command: str | Path) -> str:
     """Return what a command prints, or an empty string if it is missing or fails."""
     try:
         return subprocess.check_output(command, text=True, stderr=DEVNULL).strip()
-    except OSError, subprocess.CalledProcessError:
+    except (OSError, subprocess.CalledProcessError):
         return ""
 
 
 def python_version(python: str | Path) -> str:
-    """Return an interpreter's version, such as "3.11", or an empty string if it does not run."""
+    """Return an interpreter's version, such as "3.14", or an empty string if it does not run."""
     return output_of(python, "-c", "import sys; print('%d.%d' % sys.version_info[:2])")
 
 
-def prepare_environment(versions: tuple[str, ...]) -> bool:
-    """Give the environment one of the Python versions and pip; return whether that worked.
+def prepare_environment() -> bool:
+    """Give the environment the supported Python and pip; return whether that worked.
 
     An earlier attempt may have been interrupted, or have used an unsupported or deleted Python.
     Only the interpreter and pip are then replaced, since the directory may hold the user's files.
     """
     prefix = output_of(PYTHON, "-c", "import os, sys; print(os.path.realpath(sys.prefix))")
-    has_python = prefix == str(ENVIRONMENT) and python_version(PYTHON) in versions
+    has_python = prefix == str(ENVIRONMENT) and python_version(PYTHON) == PYTHON_VERSION
     if has_python and output_of(PYTHON, "-m", "pip", "--version"):
         return True
     is_virtual = ENVIRONMENT == ROOT / DEFAULT_ENVIRONMENT or (ENVIRONMENT / "pyvenv.cfg").exists()
@@ -190,15 +187,14 @@ def steps(task: str, options: list[str]) -> list[list[str]]:
     """Return the commands of a task."""
     if task == "quickstart":
         return [["fedkd", "run", "quickstart", *options]]
-    others = [option for option in options if option not in ("--slow", *UNPINNED)]
+    others = [option for option in options if option not in ("--slow", "--newest")]
     if "--quick" in options:  # One process, since each worker would import everything again.
         return [*RUFF, ["pytest", *others]]
     selection = "not soak" if "--slow" in options else "not slow and not soak"
     # Slow tests often wait, so a third worker pays even on two cores.
     pytest = [*PYTEST, "-n", "3" if "--slow" in options or (os.cpu_count() or 1) > 2 else "2"]
-    if UNPINNED.keys() & options:  # Types are only checked against the pinned versions.
-        lint = LINT if "--newest" in options else []
-        return [*lint, [*pytest, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
+    if "--newest" in options:  # Types are only checked against the pinned versions.
+        return [*LINT, [*pytest, "--deselect", NEEDS_PINNED_VERSIONS, "-m", selection, *others]]
     return [*CHECKS, [*pytest, "-m", selection, *others]]
 
 
@@ -223,23 +219,17 @@ def ensure_environment(extras: str) -> bool:
     is_installed = not has_own_index and install_with_uv("-c", CONSTRAINTS, *editable)
     if not (is_installed or install(*editable)):
         return False
+    if extras and not install("--no-deps", UNCAPPED_TEST_PACKAGE):
+        return False
     stamp.write_text(requirements + extras)
     return True
 
 
-def install_unpinned(is_lowest: bool) -> bool:
-    """Install the oldest or the newest allowed versions; return whether that worked."""
+def install_unpinned() -> bool:
+    """Install the newest allowed versions; return whether that worked."""
     (ENVIRONMENT / STAMP_FILE).unlink(missing_ok=True)
-    command: list[str | Path] = ["--upgrade", "-e", f"{ROOT}[test]"]
-    if is_lowest:
-        # Without these, another package could silently raise a minimum, and leave it untested.
-        minimums = ENVIRONMENT / "minimums.txt"
-        pyproject = (ROOT / "pyproject.toml").read_text("utf-8")
-        minimums.write_text("\n".join(minimum_versions(pyproject)))
-        excluded = ENVIRONMENT / "excluded.txt"
-        excluded.write_text("import-linter")  # It is not run here, and needs a newer Rich.
-        command += ["-c", minimums, "--excludes", excluded, "--resolution", "lowest-direct"]
-    return install_with_uv(*command)
+    is_installed = install_with_uv("--upgrade", "-e", f"{ROOT}[test]")
+    return is_installed and install_with_uv("--upgrade", "--no-deps", UNCAPPED_TEST_PACKAGE)
 
 
 def install_with_uv(*arguments: str | Path) -> bool:
@@ -247,12 +237,6 @@ def install_with_uv(*arguments: str | Path) -> bool:
     command = [SCRIPTS / "uv", "pip", "install", "--python", PYTHON, *arguments]
     has_uv = output_of(SCRIPTS / "uv", "--version") or install("uv")
     return bool(has_uv) and subprocess.call(command) == 0
-
-
-def minimum_versions(pyproject: str) -> list[str]:
-    """Return a constraint such as ``numpy==2.0.*`` for each minimum, with its marker if any."""
-    requirements = re.findall(r'"([\w-]+)(?:\[\w+\])?>=([\d.]+)[^";]*([^"]*)', pyproject)
-    return [f"{name}=={version}.*{marker}" for name, version, marker in requirements]
 
 
 def prefers_cpu_wheels(pip_config: str) -> bool:

@@ -2,6 +2,7 @@
 
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import NoneType, UnionType
@@ -69,7 +70,7 @@ def _members(cls: type) -> Iterator[str]:
 
 def _signature(name: str, function: Callable[..., object]) -> str:
     """Format a signature as a code block, with one parameter per line if it is too long."""
-    signature = inspect.signature(function)
+    signature = inspect.signature(function, annotation_format=Format.STRING)
     parameters = [
         p if p.annotation is p.empty else p.replace(annotation=_type_name(p.annotation))
         for p in signature.parameters.values()
@@ -87,7 +88,7 @@ def _signature(name: str, function: Callable[..., object]) -> str:
 
 
 def _type_name(annotation: object) -> str:
-    """Format a type without its validators, in the same way on every version of Python."""
+    """Format a type without its validators."""
     if get_origin(annotation) is Annotated:
         return _type_name(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):

@@ -59,7 +59,6 @@ def lint_with_imports(folder: Path, added: dict[str, list[str]]) -> subprocess.C
         imports = "".join(f"import {name}\n" for name in added.get(file, ()))
         (folder / file).parent.mkdir(parents=True, exist_ok=True)
         (folder / file).write_bytes((ROOT / file).read_bytes() + imports.encode())
-    pytest.importorskip("importlinter", reason="`dev.py test --lowest` cannot install it")
     command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 

@@ -80,6 +80,7 @@ def test_test_dependencies_are_installed_once_and_only_for_the_tests(pip: Pip) -
         dev.ensure_environment(extras)
     installed = [argument for argument in pip.arguments if argument.startswith(str(dev.ROOT))]
     assert installed == [str(dev.ROOT), f"{dev.ROOT}[test]"]
+    assert pip.arguments[-2:] == ["--no-deps", "flwr-datasets"]
 
 
 @pytest.mark.parametrize(
@@ -98,30 +99,17 @@ def test_quick_tier_only_lints_and_runs_one_process() -> None:
     assert command == ["pytest", "--quick", "-x"]
 
 
-@pytest.mark.parametrize("other", ["--slow", "--lowest"])
-def test_quick_tier_refuses_another_before_installing(pip: Pip, other: str) -> None:
-    assert dev.main(["test", "--quick", other]) == 2
+def test_quick_tier_refuses_another_before_installing(pip: Pip) -> None:
+    assert dev.main(["test", "--quick", "--slow"]) == 2
     assert not pip.arguments
-
-
-def test_lowest_versions_are_constrained_to_each_declared_minimum() -> None:
-    pyproject = 'requires-python = ">=3.11"\ndependencies = ["a-b>=1.6", "c[d]>=2.0.1,<3", "e[f]"]'
-    assert dev.minimum_versions(pyproject) == ["a-b==1.6.*", "c==2.0.1.*"]
-    marked = """["d>=4.0", "d>=4.4,<5; python_version >= '3.14'"]"""
-    assert dev.minimum_versions(marked) == ["d==4.0.*", "d==4.4.*; python_version >= '3.14'"]
-
-
-def test_lowest_versions_are_tested_without_static_checks() -> None:
-    (command,) = dev.steps("test", ["--lowest", "--slow"])
-    assert (command[0], command[-2:]) == ("pytest", ["-m", "not soak"])
 
 
 @pytest.mark.parametrize("other", ["--quick", "tests/data"])
 def test_newest_versions_are_installed_without_constraints(pip: Pip, other, monkeypatch) -> None:
     commands = []
-    monkeypatch.setattr(dev, "prepare_environment", lambda _: True)
+    monkeypatch.setattr(dev, "prepare_environment", lambda: True)
     monkeypatch.setattr(dev.subprocess, "call", lambda command, **_: commands.append(command) or 0)
-    assert dev.main(["test", "--newest", "--lowest"]) == 2
+    assert dev.main(["quickstart", "--newest"]) == 2
     assert dev.main(["test", "--newest", other]) == 0
     assert {"--upgrade", "-c", "--resolution"} & set(commands[0]) == {"--upgrade"}
     assert {"--newest", other} & set(commands[-1]) == {other}
@@ -151,12 +139,16 @@ def environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def test_unsupported_python_hands_over_before_installing(environment, tmp_path, monkeypatch):
-    monkeypatch.setattr(dev, "PYTHON_VERSIONS", ("3.98", "3.99"))
+def test_unsupported_python_hands_over_before_installing(
+    environment, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.setattr(dev, "PYTHON_VERSION", "3.99")
     monkeypatch.setenv("PATH", str(tmp_path))
     write_script(tmp_path / "python3.99", "exit 127")
     assert dev.main(["quickstart"]) == 2
-    write_script(tmp_path / "python3.98", '[ "$2" = quickstart ] && exit 42; echo 3.98')
+    (message,) = capsys.readouterr().out.splitlines()
+    assert "uv python install 3.99" in message
+    write_script(tmp_path / "python3", '[ "$2" = quickstart ] && exit 42; echo 3.99')
     assert dev.main(["quickstart"]) == 42
     assert not environment.exists()
 
@@ -164,11 +156,11 @@ def test_unsupported_python_hands_over_before_installing(environment, tmp_path, 
 @pytest.mark.slow
 def test_half_made_environment_is_repaired_but_no_other_installation(environment: Path) -> None:
     write_script(dev.PYTHON, "echo 3.99")
-    assert not dev.prepare_environment(dev.PYTHON_VERSIONS)
+    assert not dev.prepare_environment()
     assert dev.python_version(dev.PYTHON) == "3.99"
     for name in ("pyvenv.cfg", "notes.txt", dev.STAMP_FILE):
         (environment / name).touch()
-    assert dev.prepare_environment(dev.PYTHON_VERSIONS)
+    assert dev.prepare_environment()
     assert str(environment) in dev.output_of(dev.PYTHON, "-m", "pip", "--version")
     assert (environment / "notes.txt").exists()
     assert not (environment / dev.STAMP_FILE).exists()

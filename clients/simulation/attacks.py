@@ -89,7 +89,7 @@ class Attack:
         """Return the counts, shape (num_classes,), that give poisoned ``probs`` most weight."""
         if self.config.kind == "backdoor":
             return np.eye(1, probs.shape[1]).ravel()
-        return np.asarray(probs.sum(axis=0, dtype=np.float64))
+        return np.asarray(probs, np.float64).sum(axis=0)
 
     def poison_follow_up(self, values: GenericArray, query: str) -> GenericArray:
         """Shuffle embeddings or LELP pseudo-subclass probabilities among the poisoned samples.

@@ -1,7 +1,7 @@
 """Array type aliases, softmax, and input validation for compiled kernels."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,8 +31,7 @@ def softmax[FloatArrayT: FloatArray](logits: FloatArrayT, temperature: float = 1
         temperature: A positive divisor of the logits.
     """
     exponentials = np.exp((logits - logits.max(axis=-1, keepdims=True)) / temperature)
-    probs: FloatArrayT = exponentials / exponentials.sum(axis=-1, keepdims=True)
-    return probs
+    return cast("FloatArrayT", exponentials / exponentials.sum(axis=-1, keepdims=True))
 
 
 def check_shape(name: str, shape: Sequence[int], required: tuple[int, ...]) -> None:

@@ -1,7 +1,7 @@
 """Numba JIT compilation with an on-disk cache."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 
 def jit_compile(function: Callable[..., Any], *, fastmath: bool = False) -> Callable[..., Any]:
@@ -16,10 +16,9 @@ def jit_compile(function: Callable[..., Any], *, fastmath: bool = False) -> Call
     """
     from numba import njit  # noqa: PLC0415  # slow to import
 
-    compiled: Callable[..., Any]
     options: dict[str, Any] = {"nogil": True, "error_model": "numpy", "fastmath": fastmath}
     try:
         compiled = njit(cache=True, **options)(function)
     except RuntimeError:  # no writable cache directory
         compiled = njit(**options)(function)
-    return compiled
+    return cast("Callable[..., Any]", compiled)

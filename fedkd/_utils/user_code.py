@@ -4,8 +4,10 @@ Jobs and saved models hold only names, which are looked up here and never import
 is passed to ``fedkd.run`` is called "name@tag", so that it cannot replace that of another call.
 """
 
+import inspect
 import pickle
-from collections.abc import Callable
+from annotationlib import Format
+from collections.abc import Callable, Mapping
 from importlib import metadata
 from typing import Any
 
@@ -107,3 +109,8 @@ def _receive(data: bytes) -> RunFunctions:
     functions = RunFunctions(pickle.loads(data))
     _functions.update(functions)
     return functions
+
+
+def parameters_of(function: Callable[..., object]) -> Mapping[str, inspect.Parameter]:
+    """Return a function's parameters, even if its annotations use names that do not exist yet."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF).parameters

@@ -6,6 +6,7 @@ Comparing clients with the median one would catch more lies, but also a site wit
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import scipy
@@ -68,7 +69,7 @@ def _clip(kind: GeneratorKind, arrays: Totals, size: float | None, dp_stddev: fl
     num_values = sum(array.size for array in arrays.values())
     # Without DP, a class's noisy size moves each of its counts about as much as their own noise.
     max_mismatch = _max_deviation(num_values) * (dp_stddev or 2 * stddev)
-    factors = [
+    factors: list[Any] = [
         _shrink(total, max_total),
         _shrink(-counts.min(), margin),
         _shrink(kind.mismatch(arrays), max_mismatch),

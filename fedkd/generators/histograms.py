@@ -214,7 +214,7 @@ def _shrink_classes(histograms: Float64Array, counts: Float64Array, noise: float
 def _lacks_rows(histograms: Float64Array, counts: Float64Array, noise: float) -> bool:
     """Return whether some cells, shape (num_classes, num_cells), clearly lack some of the rows."""
     error = noise * math.sqrt(histograms.size)
-    return not histograms.size or counts.sum() - histograms.sum() > MIN_STDDEVS * error + 0.5
+    return not histograms.size or float(counts.sum() - histograms.sum()) > MIN_STDDEVS * error + 0.5
 
 
 def _hidden_share(histograms: Float64Array, counts: Float64Array, noise: float) -> float:

@@ -40,6 +40,9 @@ cross-entropy. Use the method in a scenario with ::
     smoothing = 0.2
 """
 
+# `inspect.signature` would evaluate these public annotations, whose types are imported late.
+from __future__ import annotations
+
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, fields, replace

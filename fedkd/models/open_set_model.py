@@ -7,7 +7,7 @@ et al., ICLR 2023). Its odds against the background are proportional to p_client
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -86,7 +86,7 @@ def fit_open_set(
         encoder = model.build(
             2, seed=seed, public_inputs=public, fit_inputs=private, cache_dir=cache_dir
         )
-        private = replace(public, vectors=encoder.featurize(private).values)
+        private = cast("Inputs", replace(public, vectors=encoder.featurize(private).values))
     inputs = private.concat([public[rows]])
     classes, targets = np.unique(label, return_inverse=True)
     targets = np.append(targets, np.full(size, len(classes)))

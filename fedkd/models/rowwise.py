@@ -42,7 +42,7 @@ class RowwiseLinear(TorchFunctionMode):
 def _linear(rows: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     if not (rows.ndim == 2 and rows.is_cpu and rows.dtype == weight.dtype == torch.float32):
         return F.linear(rows, weight, bias)
-    product: Tensor = _RowwiseProduct.apply(rows, weight.detach().T)  # type: ignore[no-untyped-call]
+    product: Tensor = _RowwiseProduct.apply(rows, weight.detach().T)
     return product + (0 if bias is None else bias)
 
 

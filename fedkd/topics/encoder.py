@@ -99,7 +99,7 @@ def group_documents(
     if encoder:
         embeddings = embed_texts(encoder, documents.texts, cache_dir)
         labels = form_groups(embeddings, documents.people)
-        return Groups(labels, membership(labels, labels.max(initial=-1) + 1) @ embeddings)
+        return Groups(labels, membership(labels, int(labels.max(initial=-1)) + 1) @ embeddings)
     # Rare words say best which documents are alike, and the groups themselves stay at the site. But
     # a document without any common word would fill a group without hiding the others.
     common = documents.without_rare_words(min_people).words
@@ -107,7 +107,7 @@ def group_documents(
     own_words = Vocabulary.of(documents.frequencies(min_people=2), len(documents))
     vectors = csr_array(vectorize(documents, own_words, None) * has_words[:, None])
     labels = form_groups(vectors, documents.people)
-    members = membership(labels, labels.max(initial=-1) + 1)
+    members = membership(labels, int(labels.max(initial=-1)) + 1)
     # Each document's TF-IDF vector has its own norm. In a sum of such vectors, those factors would
     # show which words belong together. The group's words are therefore pooled before the weighting.
     pooled = vocabulary.tfidf(members @ vocabulary.count(common).sign())

@@ -219,9 +219,9 @@ class Descent:
             logits = prior_logits + scaled + np.outer(constant, theta[:-1])
             probs = softmax(logits + clipping_bias(logits))
             errors, slopes = zip(*(moment.error(probs) for moment in moments), strict=True)
-            slope = _logit_gradient(logits, probs, sum(slopes))
+            slope = _logit_gradient(logits, probs, sum(slopes[1:], slopes[0]))
             gradient = np.append(constant @ slope, LOG_SCALE_STDDEV * np.vdot(scaled, slope))
-            return sum(errors) + theta @ theta / 2, gradient + theta
+            return float(sum(errors) + theta @ theta / 2), gradient + theta
 
         start = np.zeros(len(self.log_prior) + 1)
         bounds = [(-MAX_DEVIATIONS, MAX_DEVIATIONS)] * len(start)

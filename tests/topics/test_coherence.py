@@ -1,5 +1,6 @@
 """Tests for NPMI and C_V coherence against gensim and a naive implementation."""
 
+import json
 from collections import Counter
 from pathlib import Path
 
@@ -17,24 +18,8 @@ from fedkd.topics.metrics.coherence import C_V_WINDOW, NPMI_WINDOW, c_v, count_c
 from tests.errors import raises
 
 METRICS = {"c_npmi": (npmi, NPMI_WINDOW), "c_v": (c_v, C_V_WINDOW)}
-
-
-def gensim_coherence(name: str, texts, vocabulary, topics, window: int) -> np.ndarray:
-    corpora = pytest.importorskip("gensim.corpora", reason="gensim is the oracle")
-    from gensim.models import CoherenceModel
-
-    tokens = [text.split() for text in texts]
-    words = [[vocabulary[word] for word in topic] for topic in topics]
-    model = CoherenceModel(
-        topics=words,
-        texts=tokens,
-        dictionary=corpora.Dictionary(tokens),
-        coherence=name,
-        window_size=window,
-        processes=1,
-        topn=len(words[0]),
-    )
-    return np.array(model.get_coherence_per_topic())
+# Each topic's score by gensim 4.4.0's `CoherenceModel`, which has no wheel for our Python.
+GENSIM = json.loads(Path(__file__).with_name("gensim_coherence.json").read_text())
 
 
 def read(source: str, count: int | None = None) -> tuple[list[str], list[str]]:
@@ -70,7 +55,7 @@ def test_coherence_matches_gensim(
     topics = random_topics(np.array([counts[word] for word in vocabulary]), 12)
     metric, window = METRICS[name]
     actual = metric(count_cooccurrences(texts, vocabulary, window), topics)
-    expected = gensim_coherence(name, texts, vocabulary, topics, window)
+    expected = np.array(GENSIM[f"{name} {corpus}"])
     np.testing.assert_allclose(actual.per_topic, expected, rtol=0, atol=1e-12)
     assert actual.mean == pytest.approx(expected.mean(), abs=1e-12)
 
@@ -83,7 +68,7 @@ def test_coherence_matches_gensim_with_repeated_words(name: str, window: int) ->
     texts = [" ".join(rng.choice([*vocabulary, "outside"], rng.integers(1, 60))) for _ in range(80)]
     topics = np.array([[0, 1, 2, 3], [7, 5, 3, 1]])
     metric = METRICS[name][0]
-    expected = gensim_coherence(name, texts, vocabulary, topics, window)
+    expected = GENSIM[f"{name} window {window}"]
     actual = metric(count_cooccurrences(texts, vocabulary, window), topics).per_topic
     np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-12)
 

@@ -4,6 +4,9 @@ This module is quick to import. Each function first lets the workers' fork serve
 and only then does the same in this process.
 """
 
+# `inspect.signature` would evaluate these public annotations, whose types are imported late.
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal

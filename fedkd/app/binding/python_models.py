@@ -1,7 +1,6 @@
 """Convert the models that are passed from Python to the settings of a scenario."""
 
 import hashlib
-import inspect
 import io
 import pickle
 import re
@@ -21,6 +20,7 @@ from fedkd._utils.user_code import (
     Function,
     find_function,
     is_installed,
+    parameters_of,
     register,
     serialize,
     short_name,
@@ -170,7 +170,7 @@ def _is_factory(function: Function) -> bool:
     if isinstance(function, type):
         return issubclass(function, nn.Module)
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = parameters_of(function).values()
     except ValueError:  # a native function
         return False
     required = (p.name for p in parameters if p.default is p.empty and p.kind != p.VAR_KEYWORD)

@@ -110,7 +110,12 @@ class InlineGrid(Grid):
         """Required by Flower's ``Grid``, but the server only calls :meth:`send_and_receive`."""
         raise NotImplementedError
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> Iterable[Message]:
         """Required by Flower's ``Grid`` and unused, like :meth:`push_messages`."""
         raise NotImplementedError
 

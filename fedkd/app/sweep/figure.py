@@ -290,14 +290,19 @@ def _draw_curve(
     merged: Sequence[CurvePoint],
 ) -> None:
     """Connect the points at finite values, and mark those that are not ``merged``."""
-    line = style | {"marker": "none"}
+    line: dict[str, Any] = style | {"marker": "none"}
     for index in range(1, len(curve)):
         start, end = curve[index - 1 : index + 1]
         if math.isfinite(end.x) and not (start in merged and end in merged):
             ax.plot(xs[index - 1 : index + 1], [_mean(start), _mean(end)], **line)
     for x, point in zip(xs, curve, strict=True):
         if point not in merged:
-            marker = style | {"ls": "none", "elinewidth": 0.7, "capsize": 1.5, "zorder": 3}
+            marker: dict[str, Any] = style | {
+                "ls": "none",
+                "elinewidth": 0.7,
+                "capsize": 1.5,
+                "zorder": 3,
+            }
             ax.errorbar(x, _mean(point), point.error_bar, **marker)
 
 

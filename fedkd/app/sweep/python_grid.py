@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from inspect import signature
 from numbers import Real
 from typing import Any
 
@@ -17,6 +16,7 @@ from pydantic import BaseModel
 from sklearn.base import BaseEstimator
 
 from fedkd._utils.session import current_session
+from fedkd._utils.user_code import parameters_of
 from fedkd.app.binding.python_data import subtable
 from fedkd.app.binding.python_inputs import (
     ScenarioLike,
@@ -164,6 +164,6 @@ def _describe_argument(value: Any) -> str:
 
 def _changed_arguments(estimator: Any) -> dict[str, Any]:
     """Return those arguments of a scikit-learn estimator that differ from their defaults."""
-    defaults = {key: repr(p.default) for key, p in signature(type(estimator)).parameters.items()}
+    defaults = {key: repr(p.default) for key, p in parameters_of(type(estimator)).items()}
     arguments = estimator.get_params(deep=False)
     return {key: value for key, value in arguments.items() if repr(value) != defaults.get(key)}

@@ -535,7 +535,7 @@ def _find_swapped_sites(
         # Medians, because a mean would let one large site outvote the others.
         correlations = np.ma.masked_equal([fixed[peer][0] for peer in peers], 0)
         num_rows = np.sum([fixed[peer][1] for peer in peers], axis=0)
-        medians = np.ma.median(correlations, axis=0)  # type: ignore[no-untyped-call]  # untyped in NumPy
+        medians = np.ma.median(correlations, axis=0)
         others = medians.filled(0), num_rows
         ours = fixed.get(site) or site_differences.correlate(table, features)
         for index in site_differences.find_swaps(ours, others, shares):

@@ -335,7 +335,7 @@ class Ledger:
             chained["previous"] = previous
             if sign is not None or "run" in entry:
                 chained["time"] = datetime.now(UTC).isoformat(timespec="seconds")
-            line = chained | {"hash": _hash(chained)}
+            line: dict[str, Any] = chained | {"hash": _hash(chained)}
         else:
             line = dict(existing)
         if sign is not None and RECEIPT not in line:

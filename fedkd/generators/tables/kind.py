@@ -282,7 +282,7 @@ class TableKind(TableLayout):
     def size_weights(self) -> Float64Array:
         """Average the columns, whose sums are the class size plus their cells' noise."""
         sizes = np.array([cells.size for cells in self.columns])
-        return np.repeat(1 / sizes / np.sum(1 / sizes), sizes) / self.unit
+        return np.asarray(np.repeat(1 / sizes / np.sum(1 / sizes), sizes) / self.unit)
 
     @cached_property
     def features(self) -> list[Int64Array]:

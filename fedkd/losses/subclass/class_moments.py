@@ -1,6 +1,7 @@
 """Streaming computation of the weighted mean and covariance of each class's embeddings."""
 
 import mmap
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -67,8 +68,10 @@ def chunk_moments(chunk: FloatArray, weights: FloatArray) -> Moments:
     shift = mean.astype(rows.dtype)
     centered = (rows - shift) * np.sqrt(weights).astype(rows.dtype)[:, None]
     # The transpose is Fortran-ordered, so BLAS needs no copy. syrk fills only one triangle.
-    upper = (scipy.linalg.blas.dsyrk if is_double else scipy.linalg.blas.ssyrk)(1.0, centered.T)
-    upper = np.triu(upper).astype(np.float64)
+    syrk: Callable[..., FloatArray] = (
+        scipy.linalg.blas.dsyrk if is_double else scipy.linalg.blas.ssyrk
+    )
+    upper = np.triu(syrk(1.0, centered.T)).astype(np.float64)
     rounding = mean - shift
     scatter = upper + np.triu(upper, 1).T - weight * np.outer(rounding, rounding)
     return Moments(weight, mean, scatter)

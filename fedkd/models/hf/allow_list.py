@@ -9,7 +9,6 @@ a key must not be a loader's argument, nor name a file or a Python object on thi
 leads nowhere, because models load offline (:mod:`fedkd.models.hf.offline`).
 """
 
-import inspect
 import os
 import re
 import sys
@@ -23,6 +22,7 @@ from typing import Any
 import torch
 
 from fedkd._utils.files import read_json_or_none
+from fedkd._utils.user_code import parameters_of
 from fedkd.errors import ModelError
 from fedkd.models.hf.hub import find_base_model, locate, model_load_error
 from fedkd.models.serialization import METADATA_FILE
@@ -253,7 +253,7 @@ def _unknown_arguments() -> set[str]:
     transformers = import_module("transformers")
     kinds = ("PreTrainedModel", "PreTrainedConfig", "PreTrainedTokenizerBase")
     loaders = (getattr(transformers, kind).from_pretrained for kind in kinds)
-    found = (p for loader in loaders for p in inspect.signature(loader).parameters.values())
+    found = (p for loader in loaders for p in parameters_of(loader).values())
     named = {p.name for p in found if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
     return named.difference(_HARMLESS_ARGUMENTS)
 

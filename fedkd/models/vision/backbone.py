@@ -1,6 +1,5 @@
 """Pretrained Transformers and timm backbones, frozen or fine-tuned."""
 
-import inspect
 import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from fedkd._utils.offload import OFFLOAD, embedding_device_type, run_embedding
 from fedkd._utils.progress import track
 from fedkd._utils.remote_files import call_on_driver
 from fedkd._utils.seeds import derive_seed
+from fedkd._utils.user_code import parameters_of
 from fedkd.cache.text_embeddings import cached_embeddings
 from fedkd.config import PositiveInt, automatic
 from fedkd.data.types.image import Images
@@ -217,7 +217,7 @@ class Backbone(nn.Module):
         """
         # Batch normalization keeps its statistics: small non-IID batches would corrupt them.
         model = getattr(self.model, "vision_model", self.model).eval()
-        options = inspect.signature(model.forward).parameters.keys() & {"interpolate_pos_encoding"}
+        options = parameters_of(model.forward).keys() & {"interpolate_pos_encoding"}
         pixels = (images.float() @ self.mixing + self.offset).permute(0, 3, 1, 2)
         output = model(pixels, **dict.fromkeys(options, True))
         pooled = output.get("pooler_output")

@@ -80,7 +80,7 @@ class Experience:
         before, _ = self.arrays(list(self.counts))
         now, _ = job.arrays(list(self.counts))
         # Counts are noisy, so a class has only shrunk by what exceeds the error of a Poisson count.
-        shrunk = (before - now - np.sqrt(now)).clip(0) / before
+        shrunk: Float64Array = (before - now - np.sqrt(now)).clip(0) / before
         left = sum(size for name, size in self.clients.items() if name not in job.clients)
         return np.maximum(shrunk, left / max(sum(self.clients.values()), 1))
 

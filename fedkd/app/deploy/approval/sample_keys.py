@@ -117,7 +117,8 @@ def _document_keys(folder: Path, file: PrivateFile, settings: ClientSettings) ->
     documents, _, numbers = read_numbered_documents(file, settings.data)
     texts = raw_texts(documents.inputs)
     forms = [(documents.inputs.content_keys(), numbers), (texts, numbers)]
-    for table in [{}, *_stored_topic_tables(folder)]:
+    tables: list[dict[str, Any]] = [{}, *_stored_topic_tables(folder)]
+    for table in tables:
         with suppress(AttributeError, DataError, TypeError):  # The job may never have been valid.
             if column := table.get("words_column"):
                 words, _, rows = read_numbered_documents(file, settings.data, column)

@@ -1,5 +1,5 @@
 # Put the fedkd wheel next to this file. Keys and data are mounted, never copied into the image.
-FROM python:3.11-slim
+FROM python:3.14-slim
 WORKDIR /packages
 COPY fedkd-*.whl constraints.txt ./
 # PyPI's build of PyTorch is about 3 GB larger, and only helps with a GPU: see compose.yaml.
