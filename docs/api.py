@@ -4,6 +4,7 @@ import inspect
 import re
 from annotationlib import Format
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Union, get_args, get_origin
@@ -57,7 +58,9 @@ def render() -> str:
 def _members(cls: type) -> Iterator[str]:
     """Yield list items for a class's public methods, their arguments and its properties."""
     for name, value in vars(cls).items():
-        if name.startswith("_") or not (inspect.isfunction(value) or isinstance(value, property)):
+        if name.startswith("_") or not (
+            inspect.isfunction(value) or isinstance(value, property | cached_property)
+        ):
             continue
         text = _docstring(value)
         parameters = ""
