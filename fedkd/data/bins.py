@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -11,7 +12,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.files import write_json
 from fedkd._utils.model_records import read_record
 from fedkd.columns.people import MIN_COUNT, ONE_ROW_EACH, count_people, shared_range
-from fedkd.errors import DataError
+from fedkd.errors import ArgumentError, DataError
 
 BINS_FILE = "bins.json"
 
@@ -42,6 +43,21 @@ class Bins:
     @classmethod
     def _parse(cls, content: dict[str, list[float]]) -> Bins:
         return cls(tuple(map(float, content["edges"])), tuple(map(float, content["values"])))
+
+
+def read_bins(bins: Any, key: str = "bins") -> int | Bins | None:
+    """Return a number of bins, or bins whose values are their midpoints. ``key`` names it."""
+    if bins is None:
+        return None
+    array = np.asarray(bins)
+    if array.ndim == 0 and array.dtype.kind in "biu" and array >= 0:
+        return int(array)
+    are_edges = array.ndim == 1 and array.dtype.kind in "iuf" and len(array) > 2
+    if not (are_edges and np.isfinite(array).all() and (array[1:] > array[:-1]).all()):
+        message = "$key must be a count, or three or more increasing finite edges, not $value."
+        raise ArgumentError(message, key=key, value=bins)
+    edges = tuple(map(float, array))
+    return Bins(edges, tuple((low + high) / 2 for low, high in pairwise(edges)))
 
 
 def bin_names(edges: Sequence[float]) -> tuple[str, ...]:

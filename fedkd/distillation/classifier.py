@@ -51,6 +51,8 @@ from fedkd.models.saved_classifier import find_tokenizer, load_class_names, load
 from fedkd.models.serialization import (
     EXPERIENCE_FILE,
     README_FILE,
+    REPLAY_FILE,
+    SETTINGS_FILE,
     save_calibration,
 )
 from fedkd.models.standalone import make_standalone
@@ -58,7 +60,14 @@ from fedkd.models.subclass_head import class_module
 from fedkd.models.training.trainer import predict_proba
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
-_RECORD_FILES = (README_FILE, CALIBRATION_FILE, RULE_FILE, EXPERIENCE_FILE)
+_RECORD_FILES = (
+    README_FILE,
+    CALIBRATION_FILE,
+    RULE_FILE,
+    EXPERIENCE_FILE,
+    SETTINGS_FILE,
+    REPLAY_FILE,
+)
 
 
 @dataclass(frozen=True, eq=False)

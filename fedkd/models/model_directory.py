@@ -35,9 +35,12 @@ RECORD_FILES = (
     "calibration.json",
     "coverage.json",
     "decision_rule.json",
+    "experience.json",
     "inputs.json",
     "label_spec.json",
     "personalization.json",
+    "replay.json",
+    "settings.json",
 )
 _MARKERS = (METADATA_FILE, "classes.json")  # The weights of a user's module only have the second.
 _CHECKPOINT = (

@@ -34,7 +34,7 @@ def fit(
     label: str | None = None,
     *,
     public: Any = None,
-    share: Literal["probabilities", "embeddings"] | None = None,
+    share: Literal["probabilities", "embeddings", "statistics"] | None = None,
     parent: RunResults | TrainedClassifier | str | Path | None = None,
     topics: int | None = None,
     student: Any = None,
@@ -42,7 +42,7 @@ def fit(
     training_step: Callable[..., Any] | None = None,
     algorithm: str | Algorithm | Mapping[str, Any] | Sequence[Any] | None = None,
     method: str | Mapping[str, Any] | Sequence[Any] | None = None,
-    epsilon: float | None = None,
+    epsilon: float | Literal[False] | None = None,
     schema: DataSchema | Mapping[str, Any] | str | Path | None = None,
     text: str | Sequence[str] | Literal[False] | None = None,
     group: str | Literal[False] | None = None,
@@ -72,10 +72,12 @@ def fit(
             have any form that a site's inputs have. By default, the queries are synthetic.
         share: The most that may leave a site, as a shorthand for ``privacy.allow``.
             "probabilities" are the teachers' output distributions, and "embeddings" adds what LELP
-            needs. Neither allows statistics, word counts or validation, which the default does.
+            needs. Neither allows statistics, word counts or validation. "statistics" does, and
+            is the default unless a ``parent`` shared less.
         parent: An earlier result, student, or directory of either, to update instead of training
             afresh. The sites may add classes, columns and categories, and may lack old classes.
-            The result's ``comparison`` scores both students.
+            The update keeps its privacy settings, public samples, columns and class order, unless
+            you pass others. The result's ``comparison`` scores both students.
         topics: The number of topics to find in the sites' texts, instead of classifying them. A
             site can then be a plain list of texts. Any labels only score the topics, and come from
             ``label`` or a column of that name. ``student`` names a sentence encoder, without which
@@ -92,11 +94,13 @@ def fit(
         method: The distillation method's name, its ``[[method]]`` table such as
             ``{"name": "knot", "weights": "bias"}``, or a list of these to compare. The default is
             KNOT, to which an ordered categorical or a binned label gives an ordinal ground cost.
-        epsilon: Each site's differential privacy budget for this call, or None for no guarantee.
+        epsilon: Each site's differential privacy budget for this call. By default there is no
+            guarantee, except that an update spends what its ``parent`` did, unless this is False.
             The noise is secret, so only the same run directory gives the same student again.
         schema: A table's input columns with their public ranges or categories, as a Table Schema
-            dict, a ``DataSchema`` or a JSON file. Tables need it with ``epsilon``, and otherwise
-            it is drafted from the data. An array's columns are named x0, x1, ...
+            dict, a ``DataSchema`` or a JSON file. Tables need it with ``epsilon``, and with
+            ``share`` unless there are ``public`` rows. Otherwise it is drafted from the data.
+            An array's columns are named x0, x1, ...
         text: Name of the text column, the two names of a text pair in order, or False for a table.
             Inferred by default, and never a table if you name a text model. In ``(X, y)``, pairs
             are a list of tuples.

@@ -4,24 +4,18 @@ import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import pairwise
 from numbers import Number
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.registry import parse_config
 from fedkd.app.binding.python_data import TRANSFER_KEY, subtable
 from fedkd.app.binding.python_inputs import copy_settings, merge_settings
 from fedkd.app.binding.python_models import with_models
-from fedkd.app.infer.fit_scenario import (
-    InferredScenario,
-)
 from fedkd.app.infer.site_roles import PASS_GROUPS
 from fedkd.app.scenario.sections import as_table_list
 from fedkd.columns.names import column_name
-from fedkd.data.bins import Bins
 from fedkd.data.roles.data_profile import ColumnRoles
 from fedkd.data.schema import DataSchema
 from fedkd.errors import (
@@ -34,7 +28,6 @@ from fedkd.errors import (
     use_arguments,
 )
 from fedkd.federation.privacy.allow_list import DEFAULTS, shared_entries
-from fedkd.federation.privacy.config import BasePolicy
 
 _ARGUMENTS = {
     "--label": "label",
@@ -56,7 +49,6 @@ _ARGUMENTS = {
 }
 _SCENARIO_KEY = re.compile(r"`(data|labels|clients|privacy|teacher|student|rounds|run)\.\w")
 _ALLOW_KEY = "privacy.allow"
-_MAX_SHOWN_FIELDS = 50
 
 
 @contextmanager
@@ -138,61 +130,12 @@ def read_schema(schema: Any) -> DataSchema | None:
     return DataSchema.from_dict(schema)
 
 
-def read_bins(bins: Any) -> int | Bins | None:
-    """Return a number of bins, or bins whose values are their midpoints."""
-    if bins is None:
-        return None
-    array = np.asarray(bins)
-    if array.ndim == 0 and array.dtype.kind in "biu" and array >= 0:
-        return int(array)
-    are_edges = array.ndim == 1 and array.dtype.kind in "iuf" and len(array) > 2
-    if not (are_edges and np.isfinite(array).all() and (array[1:] > array[:-1]).all()):
-        message = "$key must be a count, or three or more increasing finite edges, not $value."
-        raise ArgumentError(message, key="bins", value=bins)
-    edges = tuple(map(float, array))
-    return Bins(edges, tuple((low + high) / 2 for low, high in pairwise(edges)))
-
-
-def read_min_document_frequency(changes: dict[str, Any]) -> int:
-    """Validate this one setting early, since the schema is drafted before the scenario exists."""
-    key = "min_document_frequency"
-    given = {name: value for name, value in subtable(changes, "privacy").items() if name == key}
-    return parse_config(BasePolicy, given, "privacy").min_document_frequency
-
-
-def refuse_private_settings(inferred: InferredScenario, *, has_public_bins: bool) -> None:
-    """Refuse a schema or bins that derive from the data, since epsilon would not cover them."""
-    if inferred.draft:
-        raise _schema_required(inferred.draft)
-    edges = inferred.settings["labels"].get("bins")
-    if edges and not has_public_bins:
-        message = (
-            "Differential privacy needs public edges in $key for a continuous label, since they "
-            "are shared without noise. Those from your data would be $value."
-        )
-        hint = "Pass a list of edges from public knowledge."
-        raise ArgumentError(message, key="bins", value=edges, hint=hint)
-
-
-def _schema_required(draft: DataSchema) -> ArgumentError:
-    """Explain why DP needs a public schema, and show a draft as Python code."""
-    descriptor = draft.model_copy(update={"description": ""}).to_dict()
-    fields = descriptor["fields"]
-    lines = [f"    {key!r}: {value!r}," for key, value in descriptor.items() if key != "fields"]
-    lines += ["    'fields': [", *(f"        {field!r}," for field in fields[:_MAX_SHOWN_FIELDS])]
-    if len(fields) > _MAX_SHOWN_FIELDS:
-        lines.append(f"        ...,  # This error's `value` has all {len(fields)} fields.")
-    code = "\n".join(["schema = {", *lines, "    ],", "}"])
-    return ArgumentError(
-        "Differential privacy needs a $key with each column's range or categories. They are "
-        "shared without noise, so they must not come from the data: a maximum or a rare category "
-        "can reveal one person, whatever `epsilon` is.",
-        key="schema",
-        value=descriptor,
-        code="schema_required",
-        hint="This draft does come from your data. Replace its values with public knowledge, "
-        f"delete its 'origin', and pass `schema=schema`.\n\n{code}",
-    )
+def privacy_arguments(epsilon: Any, group: Any, *, has_parent: bool) -> dict[str, Any]:
+    """Return the keys that ``epsilon`` stands for. False ends a parent's DP."""
+    if epsilon is False:
+        return {"privacy.mechanism": "none"} if has_parent else {}
+    keys = {} if epsilon is None else {"privacy.epsilon": epsilon}
+    return keys | ({"privacy.unit": "record"} if group is False and has_parent else {})
 
 
 def with_sharing(overrides: Any, public: Any, share: Any) -> Any:

@@ -13,6 +13,7 @@ from fedkd.app.binding.python_models import model_tables
 from fedkd.app.infer.settings import column_settings
 from fedkd.app.infer.site_roles import choose_site_roles, describe_choices, read_site_tables
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
+from fedkd.app.scenario.inheritance import INPUT_KEYS
 from fedkd.app.scenario.paths import snapshot_root
 from fedkd.columns.dataframes import is_records
 from fedkd.columns.names import name_columns
@@ -39,7 +40,6 @@ from fedkd.models import MODELS
 
 Table = dict[str, Any]
 TRANSFER_KEY = "data.transfer.source"
-_INPUT_KEYS = ("text_column", "input_type", "input_columns")
 
 
 def is_in_memory(value: Any, key: str = "") -> bool:
@@ -174,7 +174,7 @@ def _infer_inputs(clients: Sequence[SiteData], values: Table) -> None:
         check_shapes(clients)
         data.setdefault("on_bad_rows", "drop")
     names = name_columns(column_names(first.splits.get("train")) or (), ["text"])
-    is_open = data.get("labeled", True) and "topics" not in values and not data.keys() & _INPUT_KEYS
+    is_open = data.get("labeled", True) and "topics" not in values and not data.keys() & INPUT_KEYS
     # Unnamed columns are a table, except that two of them may be a pair of texts.
     is_unclear = first.unnamed_shape == (2,) if first.input_type else "text" not in names
     if is_open and is_unclear:

@@ -29,6 +29,7 @@ from fedkd.app.binding.python_models import (
 from fedkd.app.scenario.algorithm import has_default_method
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.execution import ExecutionConfig
+from fedkd.app.scenario.inheritance import inherit_in_simulation
 from fedkd.app.scenario.load import parse_scenario, read_values, resolve_plugins, set_value
 from fedkd.app.scenario.own_code import with_version
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
@@ -97,6 +98,7 @@ def bind_scenario(
             from those that other trials have in the same place.
     """
     resolve_plugins(values, import_plugins=True)
+    inherit_in_simulation(values)
     is_fresh = session.version.startswith(FRESH_PREFIX)
     stated = None if is_fresh else subtable(values, "run").get("code_version")
     version = str(stated or session.version)

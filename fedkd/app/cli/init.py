@@ -4,7 +4,7 @@ import shlex
 import sys
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
@@ -16,12 +16,19 @@ from fedkd.app.scenario.paths import relative_path, resolve_paths
 from fedkd.errors import DataError, ScenarioError, is_note, rescope_error_key, use_arguments
 
 if TYPE_CHECKING:
+    from fedkd.app.infer.request import Request
+    from fedkd.app.infer.settings import TransferChoice
     from fedkd.app.report.terminal.dry_run import DryRun
+    from fedkd.data.bins import Bins
     from fedkd.data.readers.sources import ResolvedSource
     from fedkd.data.roles.data_profile import Columns, DataProfile
 
 _MAX_COLUMNS_LENGTH = 480
-_SHARE_OPTIONS = {"privacy.allow": "--share", "data.transfer.source": "--public"}
+_SHARE_OPTIONS = {
+    "privacy.allow": "--share",
+    "data.transfer.source": "--public",
+    "labels.bins": "--bins",
+}
 
 
 def init(
@@ -48,8 +55,10 @@ def init(
         str | None, typer.Option(help="Column with a person's or ticket's ID, or 'none'.")
     ] = None,
     bins: Annotated[
-        int | None,
-        typer.Option(min=0, help="Number of bins for a continuous label, or 0 if it has classes."),
+        str | None,
+        typer.Option(
+            help="Number of bins for a continuous label, 0 for classes, or edges: '0,5,9'."
+        ),
     ] = None,
     order: Annotated[
         str | None, typer.Option(help="Class order: 'low,medium,high', 'numeric' or 'none'.")
@@ -73,23 +82,28 @@ def init(
     ] = None,
 ) -> None:
     """Generate a scenario for your dataset. Missing options are inferred or asked for."""
-    from fedkd._utils.files import slugify, truncate_name
     from fedkd.app.cli.init_file import render_scenario
-    from fedkd.app.cli.init_prompts import TerminalPrompts, choose_order, choose_transfer
+    from fedkd.app.cli.init_prompts import (
+        TerminalPrompts,
+        ask_num_clients,
+        choose_order,
+        choose_transfer,
+    )
     from fedkd.app.infer.settings import (
         TransferChoice,
         classifier_settings,
-        default_num_clients,
+        divide_corpus,
+        divide_files,
         topic_settings,
     )
     from fedkd.data.roles.choices import choose_bins, choose_roles, choose_text, to_column
     from fedkd.data.roles.data_profile import ColumnRoles, read_tables
     from fedkd.data.roles.features import profile_tables
     from fedkd.data.roles.options import NO_COLUMN
-    from fedkd.federation.privacy.allow_list import shared_entries
     from fedkd.topics.data.documents import is_octis
 
-    limit = {} if share is None else {"privacy": {"allow": list(shared_entries(share, "--share"))}}
+    request, limit = _validate(share, public)
+    edges = _read_bins(bins)
     can_ask = sys.stdin.isatty() and sys.stdout.isatty()
     prompts = TerminalPrompts() if can_ask else None
     interactive = can_ask and text is None and label is None
@@ -106,18 +120,17 @@ def init(
         group=to_column(group),
     )
     tables = {} if has_octis else read_tables(resolved, given)
-    name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     transfer = TransferChoice(public, public_samples, backbone)
     if topics:
-        if any((order, bins, given.domain, public_samples, backbone)):
+        if any((order, edges, given.domain, public_samples, backbone)):
             message = "$key only takes --text, --label, --group, --clients, --public and --share."
             raise ScenarioError(message, key="--topics")
-        text = None if has_octis else choose_text(tables, given, prompts)
-        settings = _with_sources(topic_settings(replace(given, text=text), topics), name, sources)
-        _init_topics(settings | limit, clients, transfer.relative_to(target.parent).source, target)
+        given = replace(given, text=None if has_octis else choose_text(tables, given, prompts))
+        settings = topic_settings(request, given, topics, divide_corpus(len(sources), clients))
+        _init_topics(_with_sources(settings, target, sources) | limit, transfer, target)
         return
     roles, left_out, role_guesses = choose_roles(tables, given, prompts, confirm=interactive)
-    binning, bin_guesses = choose_bins(tables, roles, 0 if order and not bins else bins, prompts)
+    binning, bin_guesses = choose_bins(tables, roles, 0 if order and not edges else edges, prompts)
     with rescope_error_key("data.label_column", "--label"):
         profile, left_out = profile_tables(resolved, tables, roles, binning, left_out)
     positions, order_guesses = (
@@ -128,20 +141,38 @@ def init(
         *tables.values(),
         *_read_test_files(resolved, profile.label, sources, left_out, target),
     ]
-    if clients is None and profile.domain is None and len(sources) == 1:
-        clients = default_num_clients(profile, transfer)
-        if interactive:
-            clients = int(typer.prompt("Number of clients", default=clients, type=int))
-    settings = classifier_settings(
-        profile, positions, len(sources), clients, transfer, needs_network=share == "embeddings"
-    )
-    settings |= limit
-    with _drafted_schema(profile, parts, target, settings) as schema_file:
-        draft = render_scenario(_with_sources(settings, name, sources), profile)
+    if interactive and clients is None and profile.domain is None and len(sources) == 1:
+        clients = ask_num_clients(profile, transfer)
+    request = replace(
+        request, has_public=transfer.source is not None
+    )  # It may have been asked for.
+    division = divide_files(profile, len(sources), clients, transfer)
+    settings = classifier_settings(request, profile, positions, division, transfer) | limit
+    with _drafted_schema(request, profile, parts, target, settings) as schema_file:
+        draft = render_scenario(_with_sources(settings, target, sources), profile)
         plan = _plan_draft(draft, target)
     _print_summary(data, profile, plan, left_out, positions=positions)
     _print_guesses([*role_guesses, *bin_guesses, *order_guesses], schema_file, parts)
     _write_scenario(target, draft, plan, schema_file)
+
+
+def _validate(share: str | None, public: str | None) -> tuple[Request, dict[str, Any]]:
+    """Return the request of these options, and the table that ``--share`` stands for."""
+    from fedkd.app.infer.request import Request
+    from fedkd.federation.privacy.allow_list import shared_entries
+
+    limit = {} if share is None else {"privacy": {"allow": list(shared_entries(share, "--share"))}}
+    return Request.of(limit | {"data": {"transfer": {"source": public}}}), limit
+
+
+def _read_bins(text: str | None) -> int | Bins | None:
+    """Return the count or the edges that ``--bins`` gives."""
+    from fedkd.data.bins import read_bins
+
+    value: object = text
+    with suppress(ValueError):  # The text is then refused.
+        value = text and (list(map(float, text.split(","))) if "," in text else int(text))
+    return read_bins(value, "--bins")
 
 
 def _read_test_files(
@@ -167,28 +198,21 @@ def _read_test_files(
             left_out[source.origin("test")] = "a test file without labels"
 
 
-def _with_sources(settings: Mapping[str, Any], name: str, sources: list[str]) -> dict[str, Any]:
+def _with_sources(settings: Mapping[str, Any], target: Path, sources: list[str]) -> dict[str, Any]:
+    from fedkd._utils.files import slugify, truncate_name
+
+    name = slugify(target.stem).lstrip("._-") or truncate_name("", target.stem)
     data = {"source": sources if len(sources) > 1 else sources[0], **settings["data"]}
     return {"name": name, **settings, "data": data}
 
 
-def _init_topics(
-    settings: dict[str, Any], num_clients: int | None, public: str | None, target: Path
-) -> None:
+def _init_topics(settings: dict[str, Any], transfer: TransferChoice, target: Path) -> None:
     from fedkd.app.cli.init_file import render_scenario
-    from fedkd.app.infer.settings import DEFAULT_NUM_CLIENTS
     from fedkd.app.report.terminal.table import print_text
 
-    source = settings["data"]["source"]
-    default = len(source) if isinstance(source, list) else DEFAULT_NUM_CLIENTS
-    if public:
+    if public := transfer.relative_to(target.parent).source:
         settings["data"]["transfer"] = {"source": public}
-    count = num_clients or default
-    allow = settings.get("privacy", {}).get("allow")
-    if count == 1 and allow and "embeddings" not in allow:
-        # A single teacher would also send its latent vectors.
-        settings["method"] = [{"name": "topics", "latent_weight": 0.0}]
-    draft = render_scenario(settings | {"clients": {"count": count}}, None)
+    draft = render_scenario(settings, None)
     with rescope_error_key("data.text_column", "--text"):
         plan = _plan_draft(draft, target)
     print_text(f"documents {dict(plan.data)['documents']}")
@@ -197,7 +221,11 @@ def _init_topics(
 
 @contextmanager
 def _drafted_schema(
-    profile: DataProfile, tables: Sequence[Columns], target: Path, settings: dict[str, Any]
+    request: Request,
+    profile: DataProfile,
+    tables: Sequence[Columns],
+    target: Path,
+    settings: dict[str, Any],
 ) -> Iterator[Path | None]:
     """Write a data schema beside the scenario, and name it in the scenario's ``settings``.
 
@@ -208,11 +236,7 @@ def _drafted_schema(
 
     data = settings["data"]
     has_backbone = settings["student"].get("model") == "backbone"
-    # Under `--share`, a table's ranges and categories come from its public rows.
-    is_public = "allow" in settings.get("privacy", {}) and "source" in data.get("transfer", {})
-    schema = None
-    if not (is_public and profile.inputs.name == "table"):
-        schema = draft_data_schema(profile, tables, has_backbone=has_backbone)
+    schema = draft_data_schema(profile, tables, request, has_backbone=has_backbone)
     if schema is None:
         yield None
         return
@@ -271,6 +295,13 @@ def _plan_draft(draft: str, target: Path) -> DryRun:
         values = resolve_paths(tomllib.loads(draft), target.parent)
         with use_arguments(_SHARE_OPTIONS if "privacy" in values else {}):
             return make_plan(parse_scenario(values, str(target), draft))
+    except ScenarioError as error:
+        if error.code == "schema_required":  # Its draft is deleted with the scenario.
+            error.hint = (
+                "Pass public rows with `--public`. Or omit `--share`, edit the drafted schema, and "
+                "set `privacy.allow` in the scenario."
+            )
+        raise
     except DataError as error:
         if (error.key or "").startswith("clients"):
             error.add_hint("To use fewer clients, pass `--clients N`.")

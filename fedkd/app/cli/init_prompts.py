@@ -6,7 +6,7 @@ from pathlib import Path
 
 import typer
 
-from fedkd.app.infer.settings import TransferChoice, suggest_num_public
+from fedkd.app.infer.settings import TransferChoice, default_num_clients, suggest_num_public
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names
 from fedkd.data.roles import questions
 from fedkd.data.roles.choices import describe_guess, to_column
@@ -80,6 +80,12 @@ def choose_order(
         message = f"$key is $value, but it must list each class once: {','.join(names)}."
         raise DataError(message, key="--order", value=order)
     return {name: Decimal(index) for index, name in enumerate(listed)}, []
+
+
+def ask_num_clients(profile: DataProfile, transfer: TransferChoice) -> int:
+    """Ask into how many clients one pooled file is to be divided."""
+    default = default_num_clients(profile, transfer)
+    return int(typer.prompt("Number of clients", default=default, type=int))
 
 
 def choose_transfer(

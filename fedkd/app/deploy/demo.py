@@ -15,7 +15,7 @@ from fedkd.app.deploy import daemon, enrollment
 from fedkd.app.deploy.approval.decisions import approve_job, receive_job, review_job
 from fedkd.app.deploy.approval.job_checks import check_deployable
 from fedkd.app.deploy.submit import JobClient
-from fedkd.app.prepare.deployed.public_values import check_public_values
+from fedkd.app.prepare.public_values import check_public_values
 from fedkd.app.run.run_files import prepare_run, row_names
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import lacks_bound_choice

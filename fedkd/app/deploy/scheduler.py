@@ -23,10 +23,12 @@ from fedkd._utils.logs import printable
 from fedkd._utils.nesting import parse_toml
 from fedkd.app.deploy.node import APPROVED, PENDING, REJECTED, Heartbeat
 from fedkd.app.deploy.status import JobState, JobStatus
+from fedkd.app.deploy.students.listing import student_dirs
 from fedkd.app.deploy.worker import ForkedCall
 from fedkd.app.engines.apps import server_app
+from fedkd.app.scenario.inheritance import inherit_inputs, inherit_releases
 from fedkd.app.scenario.load import parse_scenario, read_scenario, resolve_plugins
-from fedkd.app.scenario.paths import resolve_paths
+from fedkd.app.scenario.paths import relativize_paths, resolve_paths, snapshot_root
 from fedkd.errors import BudgetError, DeployError, FedkdError, PolicyError, QuorumError, closest
 from fedkd.federation._flower.executor import open_run
 from fedkd.federation.deployment_settings import (
@@ -434,6 +436,11 @@ def prepare_job(folder: Path, text: str, parent: JobStatus | None = None) -> Job
     if not clients:
         hint = "Enroll them with `fedkd deploy invite`."
         raise DeployError("The roster has no clients.", code="no_clients", hint=hint)
+    if parent is not None and "topics" not in values:
+        student = next(iter(student_dirs(folder, parent).values()))
+        inherit_releases(values, student, clients)
+        inherit_inputs(values, student, snapshot_root(str(folder / WORK_DIR)))
+        relativize_paths(values, folder)  # Every client receives them.
     scenario = parse_scenario(values)
     # Clients order their students by this time, so it must advance even if the clock was set back.
     earliest = [job.submitted + timedelta(microseconds=1) for job in _read_queue(folder)]

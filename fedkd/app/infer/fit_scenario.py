@@ -3,10 +3,17 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from typing import Any
 
 from fedkd.app.infer.inheritance import NO_PARENT, Inheritance
-from fedkd.app.infer.settings import classifier_settings, draft_data_schema, topic_settings
+from fedkd.app.infer.request import Request
+from fedkd.app.infer.settings import (
+    classifier_settings,
+    draft_data_schema,
+    one_client_per_site,
+    topic_settings,
+)
 from fedkd.app.infer.site_roles import (
     PASS_GROUPS,
     choose_site_roles,
@@ -47,16 +54,15 @@ class InferredScenario:
 
     Attributes:
         settings: Its tables.
-        draft: The schema, if it was drafted from the private data.
         notices: The decisions that the user should know about.
     """
 
     settings: dict[str, Any]
-    draft: DataSchema | None
     notices: list[Notice]
 
 
 def infer_scenario(
+    request: Request,
     sites: Sequence[SiteData],
     given: ColumnRoles,
     schema: DataSchema | None,
@@ -64,15 +70,13 @@ def infer_scenario(
     *,
     labels: Mapping[str, Any],
     keeps_constants: bool,
-    min_document_frequency: int = 1,
     has_backbone: bool = False,
-    needs_network: bool = False,
-    has_public_ranges: bool = False,
     parent: Inheritance = NO_PARENT,
 ) -> InferredScenario:
     """Infer the columns' roles, the classes and the schema, without asking questions.
 
     Args:
+        request: The user's settings.
         sites: The sites, followed by any data of the server. Those count for the classes, bins and
             schema, but the clients' data alone decide which columns are read.
         given: The roles that arguments set.
@@ -80,10 +84,7 @@ def infer_scenario(
         bins: The bins of a continuous label, their number, 0 for classes, or None to infer them.
         labels: The overrides of the ``labels`` table.
         keeps_constants: Whether constant columns stay inputs, since a user's model may need them.
-        min_document_frequency: The privacy setting, which a drafted schema obeys.
         has_backbone: Whether the user's models are backbones, which decide the size of images.
-        needs_network: Whether the teachers must be networks, as for embeddings or DP-SGD.
-        has_public_ranges: Whether a table's ranges and categories must come from public rows.
         parent: The columns and classes of any earlier student, which the new one keeps.
 
     Raises:
@@ -95,9 +96,9 @@ def infer_scenario(
     clients = [site for site in sites if site.key != SERVER_KEY]
     client_tables = dict(list(tables.items())[: len(clients)])
     columns = list(merge_columns(list(client_tables.values())))
-    roles, left_out, notices = choose_site_roles(
-        clients, client_tables, parent.with_input_type(given, columns)
-    )
+    if clients[0].unnamed_shape is None:  # The columns of an array or of texts have no roles.
+        given = parent.complete_roles(given, columns)
+    roles, left_out, notices = choose_site_roles(clients, client_tables, given)
     if (keeps_constants or parent.schema.fields) and roles.features and not roles.text:
         kept = {
             *roles.features,
@@ -110,9 +111,8 @@ def infer_scenario(
     dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
     if dtypes and bins is None:
         bins = 0
-    if not isinstance(bins, Bins):
-        bins, guesses = choose_bins(tables, roles, bins)
-        notices += guesses
+    bins, guesses = choose_bins(tables, roles, bins)
+    notices += guesses
     if not bins:  # Every run checks the server's classes, whichever entry point it came through.
         _refuse_ids(label, (cells[site.key] for site in clients), columns)
         notices += check_classes({site.key: cells[site.key] for site in clients}, label, labels)
@@ -132,14 +132,14 @@ def infer_scenario(
     class_names = sort_class_names(profile.class_counts)
     positions, conflicts = declared_order([] if bins else dtypes, class_names)
     notices += conflicts
-    order = None if bins else positions or infer_label_order(label, class_names)
-    inferred = classifier_settings(profile, order or {}, len(clients), needs_network=needs_network)
-    settings = {"name": "fit", **inferred}
-    draft = None
-    if not (schema or (has_public_ranges and profile.inputs.name == "table")):
-        parts = list(tables.values())
-        draft = draft_data_schema(profile, parts, min_document_frequency, has_backbone=has_backbone)
-        draft = draft and extend_draft(draft, parent.schema)
+    order = positions or (None if bins else _choose_order(label, class_names, parent))
+    division = one_client_per_site(len(clients))
+    settings = {"name": "fit", **classifier_settings(request, profile, order, division)}
+    parts = list(tables.values())
+    draft = (
+        None if schema else draft_data_schema(profile, parts, request, has_backbone=has_backbone)
+    )
+    draft = draft and extend_draft(draft, parent.schema)
     if schema or draft:
         settings["data"]["schema"] = schema or draft
     if not bins:
@@ -148,11 +148,22 @@ def infer_scenario(
         )
     notices += describe_choices(given, roles, left_out, bins, client_tables)
     if draft:
-        notices += describe_readings(draft, list(tables.values()))
+        notices += describe_readings(draft, parts)
         notices += [
             _describe_strings(name, codes[name]) for name in roles.features if name in codes
         ]
-    return InferredScenario(settings, draft, notices)
+    return InferredScenario(settings, notices)
+
+
+def _choose_order(
+    label: str, class_names: Sequence[str], parent: Inheritance
+) -> Mapping[str, Decimal] | None:
+    """Return the positions that the classes' names imply, or None to keep a parent's geometry."""
+    if parent.places(class_names):
+        return None
+    order = infer_label_order(label, class_names)
+    # The parent's geometry then refuses the new classes, and asks for their positions.
+    return order or (None if parent.spec else {})
 
 
 def _needed_columns(
@@ -195,6 +206,7 @@ def tensor_scenario(
     if input_type == Arrays.name:
         _check_arrays(sites)
     label = str(given.label)
+    clients = one_client_per_site(len(sites))
     if server and server.tensor_type:
         sites = [*sites, server]
     cells = {site.key: site.frames["train"][label].tolist() for site in sites}
@@ -203,19 +215,28 @@ def tensor_scenario(
     group = {"group_column": given.group} if given.group else {}
     settings = {
         "name": "fit",
+        "clients": clients,
         "data": {"input_type": input_type, "label_column": label, **group},
         "labels": {"original": _original_labels(sites, cells, label, class_names, parent.labels)},
     }
-    return InferredScenario(settings, None, [])
+    return InferredScenario(settings, [])
 
 
 def topic_scenario(
-    sites: Sequence[SiteData], given: ColumnRoles, num_topics: int
+    request: Request, sites: Sequence[SiteData], given: ColumnRoles, num_topics: int
 ) -> InferredScenario:
-    """Return the scenario that finds topics in the text column, which may remain to be inferred."""
+    """Return the scenario that finds topics.
+
+    Args:
+        request: The user's settings.
+        sites: The sites.
+        given: The roles that arguments set. The text column may remain to be inferred.
+        num_topics: The number of topics.
+    """
     tables = read_tables([site.source for site in sites], given)
     roles = replace(given, text=choose_text(tables, given), label=given.label or "label")
-    return InferredScenario({"name": "topics", **topic_settings(roles, num_topics)}, None, [])
+    settings = topic_settings(request, roles, num_topics, one_client_per_site(len(sites)))
+    return InferredScenario({"name": "topics", **settings}, [])
 
 
 def _check_arrays(sites: Sequence[SiteData]) -> None:

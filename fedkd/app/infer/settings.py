@@ -1,4 +1,8 @@
-"""The settings that suit a dataset's profile. ``fit`` runs them, and ``fedkd init`` writes them."""
+"""Turn a request and the profile of its data into settings, for ``fit`` and ``fedkd init`` alike.
+
+A profile holds only facts about the data. Every choice that rests on them is made here, and none is
+taken back later. Those that rest on the settings alone follow in the scenario's plan.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -6,7 +10,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from fedkd.app.scenario.paths import relative_path
+from fedkd.app.infer.request import Request
+from fedkd.app.scenario.paths import Table, relative_path
 from fedkd.data.config import DEFAULT_NUM_SAMPLED
 from fedkd.data.roles.data_profile import ColumnRoles, Columns, DataProfile
 from fedkd.data.schema import DataSchema, ImageSchema, apply_schema, draft_schema
@@ -48,21 +53,19 @@ class TransferChoice:
 
 
 def draft_data_schema(
-    profile: DataProfile,
-    tables: Sequence[Columns],
-    min_document_frequency: int = 1,
-    *,
-    has_backbone: bool = False,
+    profile: DataProfile, tables: Sequence[Columns], request: Request, *, has_backbone: bool = False
 ) -> DataSchema | None:
-    """Draft the schema of tables or images from the private data. Other inputs have none.
+    """Draft the schema of tables or images from the private data, unless public samples give it.
 
     Args:
-        profile: The data's inputs and label.
+        profile: The data's inputs and label. Other inputs than these have no schema.
         tables: The columns of each site.
-        min_document_frequency: The privacy setting, which the schema obeys.
+        request: The user's settings, whose privacy thresholds the schema obeys.
         has_backbone: Whether a backbone reads the images. It has its own size and channels, so
             only deep images then need a schema, for their pixel range.
     """
+    if request.takes_public_layout:
+        return None
     if isinstance(profile.inputs, Images):
         image = profile.inputs.draft_schema()
         if has_backbone:
@@ -70,8 +73,9 @@ def draft_data_schema(
         return DataSchema(origin="drafted", image=image) if image != ImageSchema() else None
     if profile.inputs.name != "table" or not profile.features:
         return None
+    minimum = request.privacy.min_document_frequency
     schema = draft_schema(
-        tables, profile.features, group=profile.group, min_document_frequency=min_document_frequency
+        tables, profile.features, group=profile.group, min_document_frequency=minimum
     )
     if profile.label_schema:
         fields = (*schema.fields, *profile.label_schema.fields)
@@ -86,54 +90,77 @@ def violates_schema(schema: DataSchema, profile: DataProfile, tables: Sequence[C
 
 
 def classifier_settings(
+    request: Request,
     profile: DataProfile,
-    order: Mapping[str, Decimal],
-    num_sources: int,
-    num_clients: int | None = None,
+    order: Mapping[str, Decimal] | None,
+    clients: Table,
     transfer: TransferChoice = TransferChoice(),
-    *,
-    needs_network: bool = False,
 ) -> dict[str, Any]:
     """Return the tables of a scenario, without its name, ``data.source`` and ``data.schema``.
 
+    They have no key that the user's own models or algorithms could not use.
+
     Args:
+        request: The user's settings.
         profile: Columns, classes and size of the data.
-        order: Position of each class if the classes are ordinal, and otherwise empty.
-        num_sources: Number of datasets. Several are one per client, unless a domain says otherwise.
-        num_clients: Number of clients, or None to derive it from the data.
-        transfer: Where the transfer set comes from.
-        needs_network: Whether the teachers must be networks, as for embeddings or DP-SGD.
+        order: Position of each class if the classes are ordinal, and otherwise empty. None leaves
+            the geometry to a parent.
+        clients: The ``[clients]`` table.
+        transfer: The options of ``fedkd init`` for the transfer set.
     """
     data = column_settings(profile, profile.inputs.name, lists_inputs=bool(profile.unused))
+    is_wide = len(profile.features) * DEFAULT_NUM_SAMPLED > MAX_QUERY_CELLS
     if transfer.source:
         data["transfer"] = {"source": transfer.source}
     elif transfer.num_disclosed:
         data["transfer"] = {"from": "train", "max_samples": transfer.num_disclosed}
-    elif len(profile.features) * DEFAULT_NUM_SAMPLED > MAX_QUERY_CELLS:
+    elif is_wide and not request.has_public:
         data["transfer"] = {"max_samples": MAX_QUERY_CELLS // len(profile.features)}
-    partition = "domain" if profile.domain else "iid"
-    if num_sources > 1 and not profile.domain and num_clients in (None, num_sources):
-        partition = "source"
-        num_clients = num_sources
-    num_clients = num_clients or default_num_clients(profile, transfer)
     # The default for texts stays open, since it depends on the methods and the privacy settings.
     model = profile.inputs.default_model
     student = {} if model == TEXT_MODEL else {"model": model}
     if transfer.backbone:
         student = {"model": "backbone", "name": transfer.backbone}
     teacher = dict(student)
-    is_small = _num_private(profile, transfer) / num_clients < _MIN_SIZE_FOR_BINNED_MLP
-    if profile.bins and profile.inputs.name == "table" and is_small and not needs_network:
+    is_small = _num_private(profile, transfer) / clients["count"] < _MIN_SIZE_FOR_BINNED_MLP
+    if profile.bins and profile.inputs.name == "table" and is_small and not request.needs_network:
         teacher = {"model": "sklearn", "estimator": "LogisticRegression"}
-    return {
-        "seeds": [0],
-        "data": data,
-        "labels": _label_settings(profile, order),
-        "clients": {"count": num_clients, "partition": {"by": partition}},
-        "teacher": teacher,
-        "student": student,
-        "method": [{"name": "knot"}],
-    }
+    labels = _label_settings(profile, order, has_geometry=request.trains_student)
+    settings = {"seeds": [0], "data": data, "labels": labels, "clients": clients}
+    if request.trains_teachers and not request.has_teachers:
+        settings["teacher"] = teacher
+    if request.trains_student and not request.has_student:
+        settings["student"] = student
+    if request.algorithms is None:  # It is the default anyway, for the algorithms that take one.
+        settings["method"] = [{"name": "knot"}]
+    return settings
+
+
+def one_client_per_site(num_sites: int) -> Table:
+    """Return the ``[clients]`` table that makes each source a client under its own name."""
+    return {"count": num_sites, "partition": {"by": "source"}}
+
+
+def divide_files(
+    profile: DataProfile, num_files: int, num_clients: int | None, transfer: TransferChoice
+) -> Table:
+    """Return the ``[clients]`` table of ``fedkd init``, whose one file may pool all sites.
+
+    Args:
+        profile: Columns, classes and size of the data.
+        num_files: Number of datasets. Several are one per client, unless a domain says otherwise.
+        num_clients: Number of clients, or None to derive it from the data.
+        transfer: Where the transfer set comes from.
+    """
+    if num_files > 1 and not profile.domain and num_clients in (None, num_files):
+        return one_client_per_site(num_files)
+    count = num_clients or default_num_clients(profile, transfer)
+    return {"count": count, "partition": {"by": "domain" if profile.domain else "iid"}}
+
+
+def divide_corpus(num_files: int, num_clients: int | None) -> Table:
+    """Return the ``[clients]`` table of ``fedkd init --topics``."""
+    return {"count": num_clients or (num_files if num_files > 1 else DEFAULT_NUM_CLIENTS)}
 
 
 def column_settings(roles: ColumnRoles, input_type: str, *, lists_inputs: bool) -> dict[str, Any]:
@@ -157,28 +184,41 @@ def column_settings(roles: ColumnRoles, input_type: str, *, lists_inputs: bool) 
     return {key: value for key, value in settings.items() if value}
 
 
-def topic_settings(roles: ColumnRoles, num_topics: int) -> dict[str, Any]:
-    """Return the tables of a topic scenario, without its name, ``data.source`` and clients."""
+def topic_settings(
+    request: Request, roles: ColumnRoles, num_topics: int, clients: Table
+) -> dict[str, Any]:
+    """Return the tables of a topic scenario, without its name and ``data.source``.
+
+    Args:
+        request: The user's settings.
+        roles: The columns to read.
+        num_topics: The number of topics to find.
+        clients: The ``[clients]`` table.
+    """
     columns = {"text_column": roles.text, "label_column": roles.label, "group_column": roles.group}
     data = {key: name for key, name in columns.items() if name}
     if roles.text:  # An OCTIS corpus has no columns.
         data["on_bad_rows"] = "drop"
-    return {"data": data, "topics": {"student": {"num_topics": num_topics}}}
+    settings: Table = {"data": data, "topics": {"student": {"num_topics": num_topics}}}
+    if clients["count"] == 1 and not request.privacy.any_client_allows("embeddings"):
+        # A single teacher would also send its latent vectors.
+        settings["method"] = [{"name": "topics", "latent_weight": 0.0}]
+    return settings | {"clients": clients}
 
 
-def _label_settings(profile: DataProfile, order: Mapping[str, Decimal]) -> dict[str, Any]:
+def _label_settings(
+    profile: DataProfile, order: Mapping[str, Decimal] | None, *, has_geometry: bool
+) -> dict[str, Any]:
+    """Return the ``[labels]`` table. Only a global student has a geometry."""
+    ordinal = {"geometry": "ordinal"} if has_geometry else {}
     if profile.bins:
         bins = {"bins": list(profile.bins.edges), "values": list(profile.bins.values)}
-        return {
-            "geometry": "ordinal",
-            **bins,
-            **({"drafted": True} if profile.bins.is_drafted else {}),
-        }
+        return {**ordinal, **bins, **({"drafted": True} if profile.bins.is_drafted else {})}
     if not order:
-        return {"geometry": "onehot"}
+        return {"geometry": "onehot"} if has_geometry and order is not None else {}
     ranked = sorted(order.items(), key=lambda item: item[1])
     values = {name: float(x) if x.as_tuple().exponent else int(x) for name, x in ranked}
-    return {"geometry": "ordinal", "values": values}
+    return {**ordinal, "values": values}
 
 
 def default_num_clients(profile: DataProfile, transfer: TransferChoice) -> int:

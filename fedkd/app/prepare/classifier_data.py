@@ -26,32 +26,40 @@ from fedkd.app.prepare.forecast.synthetic_queries import (
     build_empty_federation,
     forecast_generator,
 )
-from fedkd.app.prepare.parent import SavedParent
+from fedkd.app.prepare.parent import SavedParent, require_student
+from fedkd.app.prepare.parent_overlap import (
+    Lineage,
+    describe_test_set,
+    keep_test_samples,
+    record_overlap,
+)
 from fedkd.app.prepare.pretrained_checks import (
     check_class_order,
     check_pretrained_clients,
     check_server_model,
 )
+from fedkd.app.prepare.public_values import check_public_values
 from fedkd.app.prepare.run_schema import (
     check_columns,
     draft_missing_domains,
-    schema_warnings,
 )
 from fedkd.app.prepare.transfer_set import augment_transfer_set, check_samples_per_round
 from fedkd.app.prepare.unlabeled import build_unlabeled_federation, check_held_out
 from fedkd.app.scenario.algorithm import has_default_method
-from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.generators import ENCODER_ADVICE
+from fedkd.app.scenario.parent import pin_parent
 from fedkd.app.scenario.requirements import check_sent_student
 from fedkd.cache.keys import digest
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.config import client_key_path
 from fedkd.data.boilerplate import check_dp_boilerplate
 from fedkd.data.split.federated_data import FederatedData, split_federation
+from fedkd.data.split.holdout import NO_UNSEEN_SAMPLES
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.errors import ModelError, Notice, Refusals, ScenarioError, rescope_error_key
+from fedkd.errors import DataError, ModelError, Notice, Refusals, ScenarioError, rescope_error_key
 from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS, how_to_allow
 from fedkd.federation.privacy.config import PrivacyConfig, get_mechanism
@@ -100,8 +108,6 @@ class ClassificationData:
     def write_task_files(self, folder: RunDirectory) -> None:
         """Write the policies, and any parent and server data."""
         if self.parent is not None:
-            from fedkd.app.prepare.parent_overlap import keep_test_samples, record_overlap  # noqa: PLC0415  # slow
-
             self.parent.copy_to(folder)
             record_overlap(self.parent, self.federation.clients, folder)
             keep_test_samples(self.parent, self.federation, folder)
@@ -158,8 +164,42 @@ def split_data(scenario: Scenario, seed: int) -> FederatedData:
     parent = SavedParent.of(scenario, seed)
     known = parent.class_names if parent else ()
     return split_federation(
-        *tables, seed, scenario.server, uses_dp=plan.privacy.uses_dp, known_classes=known
+        *tables,
+        seed,
+        scenario.server,
+        uses_dp=plan.privacy.uses_dp,
+        known_classes=known,
+        history=Lineage(parent) if parent else None,
     )
+
+
+def plan_update(scenario: AnyScenario) -> Scenario:
+    """Return the scenario that runs in place of one with a parent.
+
+    Its ``run.parent`` still means the same once this run has started. If the earlier students have
+    trained on all of its samples, it holds none out, since any score on them would be too high.
+
+    Raises:
+        FedkdError: If the parent is no classifier, or the run trains none.
+    """
+    scenario = require_student(scenario, str(scenario.run.parent))
+    run = scenario.run.model_copy(update={"parent": pin_parent(str(scenario.run.parent))})
+    scenario = scenario.model_copy(update={"run": run})
+    parent = SavedParent.of(scenario, scenario.seeds[0])
+    if not (parent and scenario.plan.has_client_data and scenario.data.has_test_scores):
+        return scenario
+    check_public_values(scenario)
+    check_data_size(scenario)
+    data = scenario.data.model_copy(update={"cv": None, "test_size": 0.0})
+    untested = scenario.model_copy(update={"data": data})
+    try:
+        clients = split_data(scenario, scenario.seeds[0]).clients
+    except DataError as error:
+        if error.code != NO_UNSEEN_SAMPLES:
+            raise
+        return untested
+    is_all_seen = scenario.data.cv and not Lineage(parent).count_unseen(clients)
+    return untested if is_all_seen else scenario
 
 
 def _existing_cache(scenario: Scenario) -> Path | None:
@@ -275,6 +315,7 @@ def _all_inputs(federation: FederatedData) -> list[Inputs]:
 def _load_federation(
     scenario: Scenario, seed: int, split: FederatedData | None = None
 ) -> FederatedData:
+    check_public_values(scenario)
     check_data_size(scenario)
     if split is not None:
         federation = split
@@ -292,10 +333,10 @@ def _load_federation(
     if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario, parent.schema if parent else None)
     check_table_size(scenario, federation)
-    notes = (*schema_warnings(scenario), *check_columns(federation, scenario))
-    warnings = (*federation.warnings, *notes)
+    warnings = (*federation.warnings, *check_columns(federation, scenario))
     if parent is not None:
         warnings = (*parent.drop_known_classes(warnings), *parent.check_guarantee(scenario))
+        warnings += tuple(describe_test_set(parent, scenario, federation))
     federation = replace(federation, warnings=warnings)
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 

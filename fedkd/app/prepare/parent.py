@@ -7,7 +7,7 @@
 import re
 import shutil
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import filterfalse
 from pathlib import Path
@@ -18,15 +18,17 @@ import numpy as np
 from fedkd._utils.files import read_text_or_none
 from fedkd.app.infer.inheritance import Inheritance
 from fedkd.app.report.model_cards import describe_ancestor, describe_saved_ancestor
+from fedkd.app.report.replay_samples import read_replay_samples, run_samples
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.scenario.parent import KEY, parent_error, parent_students, pin_parent
+from fedkd.app.scenario.parent import KEY, find_run, parent_error, parent_students
+from fedkd.app.scenario.parent_settings import read_parent_settings
 from fedkd.data.bins import Bins
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.schema.extension import can_follow, cell_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.storage import load_dataset, write_dataset
+from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.table import to_data_schema
 from fedkd.errors import Notice
 from fedkd.federation.ancestors import (
@@ -35,7 +37,6 @@ from fedkd.federation.ancestors import (
     unprotected_clients,
     write_ancestors,
 )
-from fedkd.federation.privacy.guarantee import weakest_guarantee
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators.hashed_texts import HashedTextKind
 from fedkd.models.serialization import README_FILE, read_metadata
@@ -71,8 +72,7 @@ class SavedParent:
     @cached_property
     def run(self) -> RunDirectory | None:
         """The finished run that has trained the student, unless it was saved elsewhere."""
-        runs = (RunDirectory(folder) for folder in self.student.resolve().parents[1:4:2])
-        return next((run for run in runs if run.done and run.manifest.is_file()), None)
+        return find_run(self.student)
 
     @property
     def name(self) -> str:
@@ -105,7 +105,16 @@ class SavedParent:
         bins = Bins.load(self.student)
         labels = LabelSpec.load(self.student).decode(self.class_names).tolist()
         by_name = {} if bins else dict(zip(self.class_names, labels, strict=True))
-        return Inheritance(by_name, self.spec, self.schema, bins or 0)
+        settings = read_parent_settings(self.student)
+        return Inheritance(
+            by_name,
+            self.spec,
+            self.schema,
+            replace(bins, is_drafted=bool(settings["labels"].get("drafted"))) if bins else 0,
+            label_column=LabelSpec.load(self.student).column,
+            group_column=settings["data"].get("group_column"),
+            geometry=settings["labels"],
+        )
 
     @cached_property
     def ancestors(self) -> list[Ancestor]:
@@ -124,8 +133,8 @@ class SavedParent:
         """
         from fedkd.distillation.classifier import TrainedClassifier  # noqa: PLC0415  # PyTorch
 
-        scenario = _require_student(scenario, self.name)
-        self._check_inputs(InputSpec.of(inputs))
+        scenario = require_student(scenario, self.name)
+        self.check_inputs(InputSpec.of(inputs))
         bins = Bins.load(self.student)
         edges = list(bins.edges) if bins else []
         if edges != list(scenario.labels.bins or ()):
@@ -140,16 +149,9 @@ class SavedParent:
         TrainedClassifier.load(self.student)  # Fail before any client has spent its budget.
 
     def check_guarantee(self, scenario: Scenario) -> list[Notice]:
-        """Warn if only the run has DP, or only the parent. The student then has no guarantee."""
-        uses_dp = scenario.plan.privacy.uses_dp
-        if uses_dp != bool(unprotected_clients(self.ancestors)):
+        """Warn if only the run has DP. The student then has no guarantee."""
+        if not (scenario.plan.privacy.uses_dp and unprotected_clients(self.ancestors)):
             return []
-        if not uses_dp:
-            text = (
-                "The parent has a DP guarantee, but this run sets no `epsilon`, so the new student "
-                "will have none for the rows of this run."
-            )
-            return [Notice(text, code="update_without_dp")]
         text = (
             "The parent has learned from releases without DP, so the new student will have no "
             "guarantee. Epsilon only covers what the sites send in this run. For a student with a "
@@ -168,7 +170,7 @@ class SavedParent:
 
         return list(filterfalse(is_known, warnings))
 
-    def _check_inputs(self, new: InputSpec) -> None:
+    def check_inputs(self, new: InputSpec) -> None:
         """Raise :class:`ScenarioError` for another input type, or a column that it cannot read."""
         old = self.spec
         if new.input_type != old.input_type:
@@ -235,11 +237,8 @@ class SavedParent:
             experience.save(run.parent_student)
 
     def _samples(self) -> Inputs | None:
-        """Return the synthetic or public samples that it was distilled on, if its run has them."""
-        if self.run is None:
-            return None
-        files = self.run.memory, self.run.public / "transfer.jsonl"
-        return next((load_dataset(file)["inputs"] for file in files if file.is_file()), None)
+        """Return the synthetic or public samples that it was distilled on, if any were kept."""
+        return run_samples(self.run) if self.run else read_replay_samples(self.student)
 
     def _first_experience(self, samples: Inputs | None) -> Experience | None:
         """Estimate the samples and noise behind a student that had no parent itself."""
@@ -254,10 +253,12 @@ class SavedParent:
             frequencies = _mean_prediction(self.student, samples)
         else:
             num_clients, size = self._stated_sizes
-            noise = noise_of(weakest_guarantee(self.ancestors[0].guarantees.values()), num_clients)
+            noise = noise_of(self.ancestors[0].weakest(), num_clients)
             # The weights of the balanced rule are the only trace of the class frequencies.
             weights = DecisionRule.load(self.student).class_weights or [1.0] * len(self.class_names)
             frequencies = 1 / np.clip(weights, 1e-6, None)
+            if samples is not None:
+                frequencies = _mean_prediction(self.student, samples)
         counts = (size * frequencies / frequencies.sum()).tolist()
         by_name = dict(zip(self.class_names, counts, strict=True))
         return Experience.of(by_name, noise, clients) if size else None
@@ -269,20 +270,8 @@ class SavedParent:
         return (int(found[1]), int(found[2].replace(",", ""))) if found else (0, 0)
 
 
-def with_pinned_parent(scenario: AnyScenario) -> AnyScenario:
-    """Return a scenario whose ``run.parent`` still means the same once this run has started.
-
-    Raises:
-        FedkdError: If it names no classifier, or the run trains none.
-    """
-    if scenario.run.parent is None:
-        return scenario
-    _require_student(scenario, scenario.run.parent)
-    run = scenario.run.model_copy(update={"parent": pin_parent(scenario.run.parent)})
-    return scenario.model_copy(update={"run": run})
-
-
-def _require_student(scenario: AnyScenario, name: str) -> Scenario:
+def require_student(scenario: AnyScenario, name: str) -> Scenario:
+    """Return a scenario unchanged, or raise :class:`ScenarioError` if it cannot update a parent."""
     if not (isinstance(scenario, Scenario) and scenario.plan.has_student):
         message = "$key is $value, but only a run with a global classifier can update a student."
         raise parent_error(message, KEY, name, "Omit it.")

@@ -1,59 +1,155 @@
 """Find the samples of a simulation that its parent, or an ancestor of that, has seen.
 
-They would flatter the parent, both in the clients' validation and when the two students are
-compared. A deployed client remembers them itself, in :mod:`fedkd.federation.splits`. A simulation
-keeps their hashes beside its clients, and hands them on to its own children.
+They would flatter both students, in the clients' validation and in every score on the test set. A
+deployed client remembers them itself, in :mod:`fedkd.federation.splits`. A simulation keeps their
+hashes beside its clients, and hands them on to its own children.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray
+from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
-from fedkd.app.engines.apps import import_app_module
 from fedkd.app.prepare.parent import SavedParent
+from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
+from fedkd.data.split.holdout import NEW, NO_UNSEEN_SAMPLES, SEEN, TESTED
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
-from fedkd.errors import FedkdError
+from fedkd.errors import DataError, FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.splits import EARLIER_SPLIT_FILE
 from fedkd.students.parent.columns import conform
 
 _FILE = "ancestors.json"  # in the directory of the simulated clients, which is private
-_KINDS = ("used", "trained")  # for training or validation, and for training
+_KINDS = ("used", "trained", "tested")  # "used" is for training or validation.
+MIN_TEST_SAMPLES = 50  # With fewer, an accuracy's margin of error can exceed 0.14.
+
+
+@dataclass(frozen=True)
+class Lineage:
+    """Recognizes the samples of a parent and its ancestors. It is the ``History`` of a split.
+
+    Attributes:
+        parent: The latest of the earlier students.
+        finds_validation: Whether to tell the samples that it only validated on from "trained" ones.
+            That takes loading its clients.
+    """
+
+    parent: SavedParent
+    finds_validation: bool = False
+
+    @cached_property
+    def generations(self) -> list[dict[str, Any]] | None:
+        """The inputs and samples of each earlier student, or None if any are unknown."""
+        return _describe_generations(self.parent, finds_validation=self.finds_validation)
+
+    def __call__(self, datasets: Sequence[Samples]) -> list[Int64Array] | None:
+        """Return NEW, TESTED or SEEN for each sample, or None if that cannot be known."""
+        if (masks := self.recognize(datasets)) is None:
+            return None
+        return [np.select([m["used"], m["tested"]], [SEEN, TESTED], NEW) for m in masks]
+
+    def recognize(self, datasets: Sequence[Samples]) -> list[dict[str, BoolArray]] | None:
+        """Return each dataset's masks by kind of use, or None if that cannot be known.
+
+        Raises:
+            ScenarioError: If the parent cannot read the samples.
+        """
+        if self.generations is None:
+            return None
+        own = InputSpec.of(datasets[0].inputs)
+        self.parent.check_inputs(own)
+        masks = [{kind: np.zeros(len(data), bool) for kind in _KINDS} for data in datasets]
+        for generation in self.generations:
+            spec = InputSpec(**generation["inputs"])
+            if spec.input_type == "image" and spec.schema != own.schema:
+                return None  # Images that were resized differently cannot be recognized.
+            known = {kind: set(generation.get(kind, ())) for kind in _KINDS}
+            copies: Counter[str] = Counter()
+            for data, mask in zip(datasets, masks, strict=True):
+                for row, names in enumerate(_identify(data.inputs, data.group, spec, copies)):
+                    for kind in _KINDS:
+                        mask[kind][row] |= not known[kind].isdisjoint(names)
+        return masks
+
+    def count_unseen(self, clients: Sequence[ClientDataset]) -> int | None:
+        """Return how many of the clients' samples no earlier student has seen, if that is known."""
+        pasts = self(_datasets(clients))
+        return None if pasts is None else sum(int(np.sum(past != SEEN)) for past in pasts)
+
+    def without_seen_tests(self, fold: FederatedData) -> FederatedData:
+        """Leave the samples that an earlier student has seen out of a fold's scores."""
+        if (pasts := self(_datasets(fold.clients))) is None:
+            return fold
+        clients = [
+            replace(
+                client,
+                test=client.test.select(np.flatnonzero(past != SEEN)),
+                test_keys=tuple(compress(client.test_keys, past != SEEN)),
+            )
+            for client, past in zip(fold.clients, pasts[len(fold.clients) :], strict=True)
+        ]
+        if not any(len(client.test) for client in clients):
+            message = "An earlier student has trained on all samples of one of the folds of $key."
+            raise DataError(message, key="data.cv", code=NO_UNSEEN_SAMPLES, hint="Omit it.")
+        return replace(fold, clients=tuple(clients))
+
+
+def _datasets(clients: Sequence[ClientDataset]) -> list[Samples]:
+    return [*(client.train for client in clients), *(client.test for client in clients)]
+
+
+def describe_test_set(
+    parent: SavedParent, scenario: Scenario, federation: FederatedData
+) -> Iterator[Notice]:
+    """Say if an update has few samples to be scored on, or cannot tell which ones those are."""
+    if not scenario.plan.has_client_data:
+        return
+    num_unseen = Lineage(parent).count_unseen(federation.clients)
+    num_samples = sum(map(len, _datasets(federation.clients)))
+    num_test = sum(len(client.test) for client in federation.clients)
+    if num_unseen is None and scenario.data.has_test_scores:
+        text = (
+            "The rows that the parent trained on are unknown. If the sites have any of them, the "
+            "scores are too high. Pass the parent's result or run, or a test set of later rows."
+        )
+        yield Notice(text, code="unknown_parent_rows", shareable=True)
+    elif num_unseen is not None and num_unseen < num_samples:
+        count = num_test if scenario.data.has_test_set else num_unseen
+        if count < MIN_TEST_SAMPLES:
+            outcome = f"rest on only {count}" if scenario.data.has_test_scores else "are omitted"
+            text = (
+                f"An earlier student has trained on {num_samples - num_unseen:,} of the "
+                f"{num_samples:,} samples, which cannot be tested on. The test scores {outcome}. "
+                "Score the student on later samples."
+            )
+            yield Notice(text, code="few_unseen_samples", shareable=True, count=count)
 
 
 def record_overlap(
     parent: SavedParent, clients: Sequence[ClientDataset], run: RunDirectory
 ) -> None:
     """Mark the clients' samples that an earlier student has seen, if that can be known."""
-    generations = _describe_generations(parent)
-    if generations is None:
+    lineage = Lineage(parent, finds_validation=True)
+    if lineage.generations is None:
         return
-    write_json(run.clients / _FILE, generations)
-    datasets = [*(client.train for client in clients), *(client.test for client in clients)]
-    masks = [{kind: np.zeros(len(data), bool) for kind in _KINDS} for data in datasets]
-    for generation in generations:
-        spec = InputSpec(**generation["inputs"])
-        if spec.input_type == "image" and spec.schema != InputSpec.of(datasets[0].inputs).schema:
-            return  # Images that were resized differently cannot be recognized.
-        known = {kind: set(generation[kind]) for kind in _KINDS}
-        copies: Counter[str] = Counter()
-        for data, mask in zip(datasets, masks, strict=True):
-            for row, names in enumerate(_identify(data.inputs, data.group, spec, copies)):
-                for kind in _KINDS:
-                    mask[kind][row] |= not known[kind].isdisjoint(names)
+    write_json(run.clients / _FILE, lineage.generations)
+    if (masks := lineage.recognize(_datasets(clients))) is None:
+        return
     for index, mask in enumerate(masks[: len(clients)]):
-        write_arrays(run.client(index) / EARLIER_SPLIT_FILE, mask)
+        earlier = {kind: mask[kind] for kind in ("used", "trained")}
+        write_arrays(run.client(index) / EARLIER_SPLIT_FILE, earlier)
     is_seen = np.concatenate([mask["used"] for mask in masks[len(clients) :]])
     write_arrays(run.parent_overlap, {"test": is_seen})
 
@@ -105,7 +201,9 @@ def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
         yield Samples.of(**load_dataset(run.parent_test))
 
 
-def _describe_generations(parent: SavedParent) -> list[dict[str, Any]] | None:
+def _describe_generations(
+    parent: SavedParent, *, finds_validation: bool
+) -> list[dict[str, Any]] | None:
     """Return the inputs and samples of each earlier student, or None if any are unknown."""
     run = parent.run
     files = sorted(run.clients.glob("*/private.jsonl")) if run else []
@@ -119,18 +217,23 @@ def _describe_generations(parent: SavedParent) -> list[dict[str, Any]] | None:
     for file in (*files, *sorted(run.server.glob("*.jsonl"))):
         data = load_dataset(file)
         is_held_out = np.zeros(len(data["inputs"]), bool)
-        if file in files:
+        if finds_validation and file in files:
             _mark_held_out(file.parent, is_held_out)
         samples = _identify(data["inputs"], data.get("group", ()), parent.spec, copies)
         for names, is_spared in zip(samples, is_held_out, strict=True):
             found["used"].update(names)
             found["trained"].update(() if is_spared else names)
+    for test in _unseen_test_sets(parent):
+        samples = _identify(test.inputs, test.group, parent.spec, copies)
+        found["tested"].update(name for names in samples for name in names)
     own = {kind: sorted(names) for kind, names in found.items()}
     return [{"inputs": asdict(parent.spec), **own}, *earlier]
 
 
 def _mark_held_out(folder: Path, mask: BoolArray) -> None:
     """Mark the samples on which a simulated client has only validated, if it can still be read."""
+    from fedkd.app.engines.apps import import_app_module  # noqa: PLC0415  # imports Flower
+
     with suppress(FedkdError):  # It may need a plugin that this run lacks.
         client = import_app_module("clients.client").load_client(folder)
         if client.schedule.holds_out and client.perturbation is not None:

@@ -1,4 +1,4 @@
-"""A run's data schema: what a simulation drafts, what it warns about, and what DP changes."""
+"""A run's data schema: what a simulation drafts, and what it warns about."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -18,27 +18,8 @@ from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, Notice
-from fedkd.federation.privacy.description import DRAFTED_SCHEMA
 
 MAX_PROFILED_ROWS = 10_000
-
-
-def schema_warnings(scenario: Scenario) -> list[Notice]:
-    """Warn if a simulation with DP shares a schema or bins that were drafted from private files."""
-    if not scenario.plan.privacy.uses_dp:
-        return []
-    notes = []
-    file = scenario.data.schema_
-    if file and DataSchema.read(file).is_drafted:
-        remedy = "Take its values from public knowledge, then delete its `origin` property."
-        notes.append(Notice(f"{DRAFTED_SCHEMA} {remedy}", code="drafted_schema", shareable=True))
-    if scenario.labels.bins and scenario.labels.drafted:
-        text = (
-            "`labels.bins` was drafted from private files, so ε does not cover it. Choose the "
-            "edges from public knowledge, and delete `labels.values` and `labels.drafted`."
-        )
-        notes.append(Notice(text, code="drafted_bins", shareable=True))
-    return notes
 
 
 def draft_missing_domains(
@@ -46,11 +27,11 @@ def draft_missing_domains(
 ) -> FederatedData:
     """Draft what a generator needs and a table's schema lacks, as ``fedkd init`` would.
 
-    Only a simulation without DP may take that from the private data. Other runs are unchanged.
+    Only a simulation whose privacy settings allow it may take that from the private data.
     The draft also covers the ``earlier`` schema of a parent.
     """
     rows = _training_rows(federation)
-    if rows is None or scenario.plan.privacy.uses_dp or not scenario.plan.has_client_data:
+    if rows is None or scenario.plan.privacy.hides_values or not scenario.plan.has_client_data:
         return federation
     given = to_data_schema(rows.schema)
     undeclared = [column.name for column in given.model_columns if not has_domain(column)]

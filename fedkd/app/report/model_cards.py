@@ -14,8 +14,13 @@ from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.metrics import MetricStats
 from fedkd.app.report.parts import render_template
+from fedkd.app.report.replay_samples import write_replay_samples
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import Summary
+from fedkd.app.scenario.parent_settings import (
+    HAS_REAL_QUERIES,
+    write_parent_settings,
+)
 from fedkd.app.scenario.sharing import PathMask
 from fedkd.data.types.spec import SPEC_FILE, InputSpec
 from fedkd.errors import LedgerError, ReleaseError
@@ -101,8 +106,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             released = {}
             totals = None
             lineage = []
-        local = mask.placeholders.values()
-        sources = [name for name in source_names(scenario) if name not in local]
+        is_private = any(total.guarantee.unit for total in totals or ())
+        sources = [n for n in source_names(scenario) if n not in mask.placeholders.values()]
         known = result.train_sizes
         sizes = [known[name] for name in result.contributors if name in known]
         contributors = {"sizes": sizes, "pretrained": len(result.contributors) - len(sizes)}
@@ -111,7 +116,6 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metrics = by_method.get(key, {})
             is_evaluated_by_clients = key == result.client_evaluation.get("method")
             lead = federated_headline([result]) if is_evaluated_by_clients else ()
-            is_private = any(total.guarantee.unit for total in totals or ())
             student = result.folder.student(key)
             worst_epsilon = epsilon_under_collusion(lineage)
             caveats = _caveats(result, student, worst_epsilon, is_private=is_private)
@@ -121,7 +125,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 caveats = [SEEDED_NOISE, *caveats]
             elif is_private and not result.folder.deployment.is_file():
                 caveats.append(_SIMULATION_CAVEAT)
-            private_values = find_private_values(result, result.folder.student(key))
+            private_values = find_private_values(result, student)
             values: dict[str, dict[str, Any]] = {
                 "Data": {"sources": sources, "server": scenario.get("server"), **contributors},
                 "Training": {"method": key, "settings": tomli_w.dumps(tables)},
@@ -155,7 +159,22 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metadata[SEEDED_NOISE_KEY] = has_seeded_noise or None
             metadata[DISCLOSED_KEY] = result.num_disclosed or None
             metadata[PRIVATE_VALUES_KEY] = list(private_values) or None
-            update_readme(result.folder.student(key), sections, metadata)
+            update_readme(student, sections, metadata)
+            _write_update_records(result, student, lineage)
+
+
+def _write_update_records(result: SeedResult, student: Path, lineage: Sequence[RunPrivacy]) -> None:
+    """Give a classifier what an update needs of it once it is saved without its run."""
+    if result.vocab_size is not None:  # A topic model cannot be updated.
+        return
+    run = result.folder
+    settings = write_parent_settings(run, student)
+    # No guarantee covers real queries, or the server's rows in a generator.
+    is_generated = run.generator.is_file() and not (
+        settings[HAS_REAL_QUERIES] or run.server.is_dir()
+    )
+    if is_generated and lineage and lineage_guarantee(lineage).unit:
+        write_replay_samples(run, student)
 
 
 def _experiments(results: Sequence[SeedResult]) -> Iterator[tuple[int, SeedResult]]:
@@ -217,6 +236,7 @@ def describe_saved_ancestor(name: str, student: Path, num_samples: int) -> Ances
         guarantees={_SAVED_CLIENTS: guarantee},
         has_running_totals=False,
         is_gaussian=card.get(GAUSSIAN_KEY) is True,
+        has_seeded_noise=bool(card.get(SEEDED_NOISE_KEY)),
         job=name,
         num_samples=num_samples,
         released={_SAVED_CLIENTS: "see its model card"},

@@ -23,6 +23,8 @@ from fedkd.app.baselines.classifier_baselines import add_baselines, has_baseline
 from fedkd.app.baselines.site_comparison import compare_sites, predictions_file
 from fedkd.app.prepare.classifier_data import prepare, split_data
 from fedkd.app.prepare.folds import split_fold
+from fedkd.app.prepare.parent import SavedParent
+from fedkd.app.prepare.parent_overlap import Lineage
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.run.run_files import experiment_folders, write_federation, write_scenario
 from fedkd.app.scenario.config import Scenario
@@ -50,9 +52,12 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
     tested = scenario.model_copy(update={"data": data})
     folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
     samples = split_data(scenario, seed)
+    parent = SavedParent.of(scenario, seed)
+    lineage = parent and Lineage(parent)
 
     def run_fold(fold: int, folder: RunDirectory) -> None:
         split = split_fold(samples, fold, num_folds, seed)
+        split = lineage.without_seen_tests(split) if lineage else split
         fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31
         title = f"fold {fold + 1} of {num_folds}"
         try:

@@ -16,7 +16,7 @@ from fedkd._utils.permissions import (
     new_directory_mode,
     set_mode,
 )
-from fedkd.app.prepare.deployed.public_values import check_public_values
+from fedkd.app.prepare.public_values import check_public_values
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import (
     TRADE_OFF,
@@ -25,7 +25,7 @@ from fedkd.app.scenario.bound import (
     obstacle_to_bound,
 )
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.app.scenario.load import apply_override, load_scenario, parse_scenario, set_value
+from fedkd.app.scenario.load import apply_override, load_run_scenario, parse_scenario, set_value
 from fedkd.app.scenario.paths import Table, model_names, resolve_paths, strip_directories
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
@@ -80,7 +80,7 @@ def export_job(
     if folder.exists() or not can_write(folder, is_dir=True):
         message = "$value already exists or cannot be created."
         raise ArgumentError(message, key="folder", value=str(folder), hint="Name a new directory.")
-    simulated = load_scenario(run.scenario).experiments[0]
+    simulated = load_run_scenario(run.scenario).experiments[0]
     values = simulated.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     notices = _remove_simulation(values, simulated, run)
     _keep_public_data(values, simulated)
@@ -97,13 +97,11 @@ def export_job(
         notices += _choose_bound(values, simulated, bounded)
         job = parse_scenario(deepcopy(resolve_paths(values)), SETTINGS_FILE)
         if isinstance(job, Scenario) and isinstance(simulated, Scenario):
-            schema_name = simulated.data.schema_ or "the simulation's draft"
             if job.data.schema_ and Path(job.data.schema_) != schema_file:  # from an override
-                schema_name = job.data.schema_
-                schema = DataSchema.read(schema_name)
+                schema = DataSchema.read(job.data.schema_)
                 schema.write(schema_file)
                 values["data"]["schema"] = str(schema_file)
-            check_public_values(job, schema_name=schema_name)
+            check_public_values(job)
         get_task(job).check(job, deployed=True)
         check_settings_are_used(job)
         get_task(job).server_setup(job, job.seeds[0])
@@ -160,7 +158,10 @@ def _remove_simulation(values: Table, simulated: AnyScenario, run: RunDirectory)
     for table in (*tables, values.get("topics", {}).get("teacher", {})):
         for override in table.get("override", ()):
             clients = override["clients"]
-            override["clients"] = [names[c] if isinstance(c, int) else c for c in clients]
+            named = (names[c] if isinstance(c, int) else c for c in clients)
+            override["clients"] = [name for name in named if name in names]
+        if "override" in table:  # An update inherits those of sites that it lacks.
+            table["override"] = [override for override in table["override"] if override["clients"]]
     return notices
 
 

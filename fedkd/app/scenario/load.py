@@ -17,6 +17,7 @@ from fedkd._utils.nesting import MAX_DEPTH, NestingError, parse_toml
 from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.toml_files import _locate, find_line, is_overridden, validate_file
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
+from fedkd.app.scenario.inheritance import inherit_in_simulation
 from fedkd.app.scenario.paths import resolve_paths, unresolve_paths
 from fedkd.app.scenario.upgrade import upgrade_settings
 from fedkd.errors import ScenarioError, closest, rescope_error_key
@@ -61,6 +62,11 @@ def read_scenario(path: str | Path, overrides: Sequence[str] = ()) -> AnyScenari
     return _load(path, overrides, import_plugins=False)
 
 
+def load_run_scenario(file: Path) -> AnyScenario:
+    """Load a run's own scenario, which already has all that it inherited from any parent."""
+    return _load(file, (), import_plugins=True, inherits=False)
+
+
 def load_stored_scenario(file: Path) -> AnyScenario:
     """Load the scenario of a finished run, possibly of an earlier release, to examine that run.
 
@@ -96,6 +102,7 @@ def _load(
     *,
     import_plugins: bool,
     from_file: Sequence[str] = (),
+    inherits: bool = True,
 ) -> AnyScenario:
     values, text = read_values(path)
     for override in overrides:
@@ -108,6 +115,9 @@ def _load(
             strict=import_plugins,  # a deployed machine only has the files that it needs
         )
     resolve_plugins(values, import_plugins)
+    if import_plugins and inherits:
+        with add_error_locations(path, overrides):
+            inherit_in_simulation(values)
     return parse_scenario(values, str(scenario_path(path)), text, overrides)
 
 

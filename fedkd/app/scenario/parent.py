@@ -6,6 +6,7 @@ from fedkd._utils.file_access import check_access
 from fedkd._utils.files import list_files, read_json_or_none
 from fedkd.errors import FedkdError, ScenarioError
 from fedkd.federation.deployment_settings import CLIENT_FILE
+from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.run_lookup import completed_seeds
 from fedkd.models.completeness import check_complete, is_model_dir
 
@@ -47,6 +48,12 @@ def parent_students(path: str) -> dict[int, Path]:
             message = "$key is $value, a topic model, but only a classifier can be updated."
             raise parent_error(message, KEY, path, "Omit it.")
     return students
+
+
+def find_run(student: Path) -> RunDirectory | None:
+    """Return the finished run that has trained a student, unless it was saved elsewhere."""
+    runs = (RunDirectory(folder) for folder in student.resolve().parents[1:4:2])
+    return next((run for run in runs if run.done and run.manifest.is_file()), None)
 
 
 def pin_parent(path: str) -> str:

@@ -100,6 +100,16 @@ def unresolve_paths(values: Table, input_dir: str | None) -> Table:
     return values
 
 
+def relativize_paths(values: Table, folder: Path) -> None:
+    """Let the absolute paths below ``folder`` be stored as relative ones, in place."""
+    base = Path(values.get("run", {}).get("input_dir") or folder).resolve()
+    for _, _, parent, key in _find_paths(values):
+        path = Path(parent[key])
+        if path.is_relative_to(folder.resolve()) and not parent[key].startswith(f"{base}/./"):
+            parent[key] = f"{base}/./{os.path.relpath(path, base)}"
+            values.setdefault("run", {})["input_dir"] = str(base)
+
+
 def strip_snapshot_dir(values: Table) -> None:
     """Reduce the paths of saved in-memory data to their content's hash and their name, in place."""
     for _, _, parent, key in _find_paths(values):

@@ -60,7 +60,6 @@ def read_sites(
     *,
     needs_labels: bool = True,
     server: Any = None,
-    is_update: bool = False,
 ) -> SiteList:
     """Check and name the sites.
 
@@ -69,16 +68,15 @@ def read_sites(
         settings: The keys of the ``[data]`` table that were given.
         needs_labels: If false, a site can be a plain sequence of texts.
         server: The value of ``server.source``, which can have any form that a site can.
-        is_update: Whether a parent has learned from other sites, so that one is enough.
 
     Raises:
-        ValueError: If there are fewer than two sites, one is empty, or their shapes differ.
+        ValueError: If there is no site, one is empty, or their shapes differ.
         TypeError: If a site has an unsupported type.
     """
     notices: list[Notice] = []
     if isinstance(sites, DataFrameGroupBy):
         sites, notices = split_groups(sites)
-    entries = _list_entries(sites, 1 if is_update else 2)
+    entries = _list_entries(sites)
     if not needs_labels:
         entries = {i: _texts_as_frame(data, f"sites[{i!r}]") for i, data in entries.items()}
     names = list(map(str, sites)) if isinstance(sites, Mapping) else _default_names(entries)
@@ -122,7 +120,7 @@ def read_labeled_site(data: Any, name: str, key: str) -> SiteData:
     return read_site(data, name, key)
 
 
-def _list_entries(sites: Any, min_count: int) -> dict[Any, Any]:
+def _list_entries(sites: Any) -> dict[Any, Any]:
     """Return each site's data by its key or position."""
     if isinstance(sites, str | os.PathLike):
         sites = find_client_files(existing_path(sites, "sites")) or [sites]
@@ -131,9 +129,8 @@ def _list_entries(sites: Any, min_count: int) -> dict[Any, Any]:
         message = "$key must hold several sites, but it is a single $value."
         raise ArgumentTypeError(message, key="sites", value=type(sites).__name__, hint=_SITES_HINT)
     entries = dict(sites) if isinstance(sites, Mapping) else dict(enumerate(sites))
-    if len(entries) < min_count:
-        message = "$key must hold at least two sites, but it has $value."
-        raise ArgumentError(message, key="sites", value=len(entries), hint=_SITES_HINT)
+    if not entries:
+        raise ArgumentError("$key holds no site.", key="sites", value=0, hint=_SITES_HINT)
     if entries.keys() <= SPLITS:
         message = "$key holds the splits $value of one dataset, rather than sites."
         raise ArgumentError(message, key="sites", value=list(entries), hint=_SITES_HINT)

@@ -181,7 +181,7 @@ def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None
 
 
 def choose_bins(
-    tables: Tables, roles: ColumnRoles, num_bins: int | None, prompts: Prompts | None = None
+    tables: Tables, roles: ColumnRoles, num_bins: int | Bins | None, prompts: Prompts | None = None
 ) -> tuple[Bins | None, list[Notice]]:
     """Return the bins of a continuous label, or None if it has classes, and any warning.
 
@@ -191,11 +191,10 @@ def choose_bins(
         num_bins: The value of ``--bins``, where 0 means classes, or None to infer it.
         prompts: Whom to ask, if anyone.
     """
-    if num_bins == 0 or roles.label is None:
-        return None, []
-    if num_bins is None and any(
-        isinstance(t.get(roles.label), Categorical) for t in tables.values()
-    ):
+    if isinstance(num_bins, Bins):
+        return num_bins, []
+    is_categorical = any(isinstance(t.get(str(roles.label)), Categorical) for t in tables.values())
+    if num_bins == 0 or roles.label is None or (num_bins is None and is_categorical):
         return None, []
     cells = chain_cells(table[roles.label] for table in tables.values() if roles.label in table)
     target = questions.read_target(cells, questions.target_schema(tables.values(), roles))

@@ -31,7 +31,7 @@ from fedkd.data.samples import (
     hash_order,
 )
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.split.holdout import add_test_splits
+from fedkd.data.split.holdout import History, add_test_splits
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
@@ -82,6 +82,7 @@ def load_corpus(
     *,
     uses_dp: bool = False,
     known_classes: Sequence[str] = (),
+    history: History | None = None,
 ) -> Corpus:
     """Read the data sources of a scenario and merge them.
 
@@ -97,6 +98,7 @@ def load_corpus(
             source can add classes.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
         known_classes: The classes of a parent, which remain even if no source has them.
+        history: Which samples the earlier students of an update have seen.
 
     Raises:
         DataError: If a source, column or class does not match the configuration.
@@ -143,7 +145,7 @@ def load_corpus(
         if not data.test_size:  # Generated sources return all splits, even unrequested ones.
             datasets.pop("test", None)
         parts.append(datasets)
-    holdout = add_test_splits(parts, data.test_size, seed, uses_dp=uses_dp)
+    holdout = add_test_splits(parts, data.test_size, seed, uses_dp=uses_dp, history=history)
     parts = holdout.sources
     warnings += holdout.notices
     if labels_config.keep is None:

@@ -20,6 +20,7 @@ from fedkd.data.samples import Samples, concat_datasets, find_coincidences, form
 from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.corpus import Corpus, load_corpus
+from fedkd.data.split.holdout import History
 from fedkd.data.split.independent import find_time_order
 from fedkd.data.split.keys import derive_keys, describe_keys
 from fedkd.data.split.partition import ClientPartition, partition
@@ -147,6 +148,7 @@ def split_federation(
     *,
     uses_dp: bool = False,
     known_classes: tuple[str, ...] = (),
+    history: History | None = None,
 ) -> FederatedData:
     """Load a scenario's data, select the transfer set and partition the rest across clients.
 
@@ -160,6 +162,7 @@ def split_federation(
         server: The settings of the server's labeled data, if it has any.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
         known_classes: The classes of a parent, which remain even if no source has them.
+        history: Which samples the earlier students of an update have seen. It must be hashable.
 
     Raises:
         DataError: If a source, column, class or client does not match the configuration.
@@ -177,7 +180,9 @@ def split_federation(
     environment = (str(Path.cwd()), files, schema, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
-    return _split(texts, seed, environment, uses_dp=uses_dp, known_classes=known_classes)
+    return _split(
+        texts, seed, environment, uses_dp=uses_dp, known_classes=known_classes, history=history
+    )
 
 
 def forget_large_splits(federation: FederatedData) -> None:
@@ -199,13 +204,16 @@ def _split(
     *,
     uses_dp: bool,
     known_classes: tuple[str, ...],
+    history: History | None,
 ) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
     data = DataConfig.model_validate_json(str(tables[0]))
     labels = LabelsConfig.model_validate_json(str(tables[1]))
     clients = ClientsConfig.model_validate_json(str(tables[2]))
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
-    corpus = load_corpus(data, labels, seed, server, uses_dp=uses_dp, known_classes=known_classes)
+    corpus = load_corpus(
+        data, labels, seed, server, uses_dp=uses_dp, known_classes=known_classes, history=history
+    )
     transfer_split = split_transfer_set(corpus, data, seed)
     server_data = None
     private = transfer_split.private

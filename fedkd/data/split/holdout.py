@@ -1,6 +1,6 @@
 """Hold out a test set from each source that has none, by hashes of its content."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import compress
 
@@ -11,9 +11,15 @@ from fedkd.columns.cells import factorize
 from fedkd.data.samples import Samples, hash_texts, largest_remainder
 from fedkd.data.split.independent import draw_positions, drop_leaked, find_time_order
 from fedkd.data.split.keys import SplitKeys, derive_keys, describe_keys, site_rows
-from fedkd.errors import Notice
+from fedkd.errors import DataError, Notice
 
 Splits = dict[str, Samples]  # of one source, by name
+# What the earlier students of an update have done with a sample. One that they tested on is as good
+# as new, and a split key counts as the highest value among its samples.
+NEW, TESTED, SEEN = range(3)
+# Returns those values for each dataset, shape (num_samples,), or None if they cannot be known.
+History = Callable[[Sequence[Samples]], list[Int64Array] | None]
+NO_UNSEEN_SAMPLES = "no_unseen_samples"
 
 
 @dataclass(frozen=True)
@@ -32,7 +38,12 @@ class Holdout:
 
 
 def add_test_splits(
-    sources: Sequence[Splits], test_size: float, seed: int, *, uses_dp: bool = False
+    sources: Sequence[Splits],
+    test_size: float,
+    seed: int,
+    *,
+    uses_dp: bool = False,
+    history: History | None = None,
 ) -> Holdout:
     """Split the sources that lack a "test" split. A split key is on one side in all of them.
 
@@ -41,18 +52,61 @@ def add_test_splits(
         test_size: The fraction of the people or split keys to hold out, stratified by class.
         seed: Seed for the hashes.
         uses_dp: Whether to place each person or record on its own instead, without strata.
+        history: For an update, which samples it must not be tested on.
+
+    Raises:
+        DataError: If earlier students have trained on all samples that could be tested on.
     """
+    parts = [splits[name] for name in ("train", "test") for splits in sources if name in splits]
+    pasts = history(parts) if history and test_size else None
+    if pasts is None:
+        return _hold_out(sources, [None] * len(sources), test_size, seed, uses_dp=uses_dp)
+    given = iter(pasts[len(sources) :])
+    unseen = [dict(splits) for splits in sources]
+    for splits in unseen:
+        if "test" in splits:
+            splits["test"] = splits["test"].select(np.flatnonzero(next(given) != SEEN))
+    holdout = _hold_out(unseen, pasts[: len(sources)], test_size, seed, uses_dp=uses_dp)
+    if not any(len(splits["test"]) for splits in holdout.sources):
+        raise DataError(
+            "An earlier student has trained on all samples that could be held out, so any score on "
+            "them would be too high.",
+            key="data.test_size",
+            value=test_size,
+            code=NO_UNSEEN_SAMPLES,
+            hint="Set `data.test_size = 0`.",
+        )
+    return holdout
+
+
+def _hold_out(
+    sources: Sequence[Splits],
+    pasts: Sequence[Int64Array | None],
+    test_size: float,
+    seed: int,
+    *,
+    uses_dp: bool,
+) -> Holdout:
+    """Split the sources, given the history of each one's training split if there is any."""
+    known = [
+        np.full(len(splits["train"]), NEW) if past is None else past
+        for splits, past in zip(sources, pasts, strict=True)
+    ]
+    whole_pasts = [p for splits, p in zip(sources, known, strict=True) if "test" not in splits]
     whole = [splits["train"] for splits in sources if "test" not in splits]
     given = [splits for splits in sources if "test" in splits]
     has_groups = any(part.group for part in whole)
     if not (whole and test_size):
         return Holdout(_divide(sources, [np.zeros(len(part), bool) for part in whole]))
     if not (uses_dp or has_groups):
-        return _split_by_keys(sources, test_size, seed)
-    if uses_dp:
-        masks = [draw_positions(part, seed, "test") < test_size for part in whole]
-    else:
-        masks = [_choose(p.group or p.record_keys, p.label, test_size, seed) for p in whole]
+        return _split_by_keys(sources, whole_pasts, test_size, seed)
+    masks = []
+    for part, past in zip(whole, whole_pasts, strict=True):
+        if uses_dp:
+            is_drawn = draw_positions(part, seed, "test") < test_size
+            masks.append((is_drawn & (past == NEW)) | (past == TESTED))
+        else:
+            masks.append(_choose(part.group or part.record_keys, part.label, past, test_size, seed))
     is_tested = {person: False for splits in given for person in splits["train"].group}
     is_tested |= {person: True for splits in given for person in splits["test"].group}
     for part, mask in zip(whole, masks, strict=True):
@@ -79,14 +133,17 @@ def _describe_unscored(count: int, num_scored: int) -> list[Notice]:
     return [Notice(text, code="unscored_copies", shareable=True, count=count)] if count else []
 
 
-def _split_by_keys(sources: Sequence[Splits], test_size: float, seed: int) -> Holdout:
+def _split_by_keys(
+    sources: Sequence[Splits], pasts: Sequence[Int64Array], test_size: float, seed: int
+) -> Holdout:
     """Test on the keys that a given test set has, or that every source with them holds out."""
     named = [(splits, name) for splits in sources for name in ("train", "test") if name in splits]
     parts = [splits[name] for splits, name in named]
     derived = derive_keys(parts)
     is_whole = ["test" not in splits for splits, _ in named]
+    remaining = iter(pasts)
     masks = [
-        _choose_derived(part, keys, test_size, seed)
+        _choose_derived(part, keys, next(remaining), test_size, seed)
         if divides
         else np.full(len(part), name == "test")
         for part, keys, divides, (_, name) in zip(parts, derived, is_whole, named, strict=True)
@@ -119,10 +176,12 @@ def _divide(sources: Sequence[Splits], masks: Sequence[BoolArray]) -> list[Split
     return results
 
 
-def _choose_derived(samples: Samples, keys: SplitKeys, fraction: float, seed: int) -> BoolArray:
+def _choose_derived(
+    samples: Samples, keys: SplitKeys, past: Int64Array, fraction: float, seed: int
+) -> BoolArray:
     """Like :func:`_choose`, but take blocks from every site, and never a whole class."""
     if not keys.num_blocks:
-        return _choose(keys.values, samples.label, fraction, seed)
+        return _choose(keys.values, samples.label, past, fraction, seed)
     values = np.array(keys.values, object)
     is_test = np.zeros(len(samples), bool)
     for rows in site_rows(samples):
@@ -130,21 +189,35 @@ def _choose_derived(samples: Samples, keys: SplitKeys, fraction: float, seed: in
         _, firsts, label, sizes = np.unique(samples.label[rows], True, True, True)
         # A block counts for its rarest class. Classes of equal size take turns between sites.
         turns = hash_texts([own[row] for row in firsts], seed, "class order")
-        is_test[rows] = _choose(own, np.lexsort((turns, sizes)).argsort()[label], fraction, seed)
+        strata = np.lexsort((turns, sizes)).argsort()[label]
+        is_test[rows] = _choose(own, strata, past[rows], fraction, seed)
     for lost in np.setdiff1d(samples.label, samples.label[~is_test]):
         is_test &= values != values[np.argmax(samples.label == lost)]
     return is_test
 
 
-def _choose(keys: Sequence[str], label: Int64Array, fraction: float, seed: int) -> BoolArray:
-    """Mark the samples of a fraction of the keys, each stratified by its smallest label."""
+def _choose(
+    keys: Sequence[str], label: Int64Array, past: Int64Array, fraction: float, seed: int
+) -> BoolArray:
+    """Mark the samples of a fraction of the keys, each stratified by its smallest label.
+
+    An update keeps its parent's test samples, and holds out that fraction of the new keys. If this
+    leaves the test set too small, it takes up to half of them, and learns from the other half.
+    """
     distinct, group = factorize(keys)
     labels = np.full(len(distinct), label.max(initial=0))
     held_out = np.zeros(len(distinct), bool)
     np.minimum.at(labels, group, label)
     order = np.argsort(hash_texts(distinct, seed, "test"))
+    state = np.full(len(distinct), NEW)
+    np.maximum.at(state, group, past)
+    wanted = round(fraction * len(distinct))
+    held_out[order[state[order] == TESTED][:wanted]] = True
+    order = order[(state[order] != SEEN) & ~held_out[order]]
+    missing = wanted - int(held_out.sum())
+    count = max(round(fraction * np.sum(state == NEW)), min(missing, len(order) // 2))
     strata = [order[labels[order] == value] for value in np.unique(labels)]
-    quotas = largest_remainder(round(fraction * len(distinct)), list(map(len, strata)))
+    quotas = largest_remainder(count, list(map(len, strata)))
     for members, quota in zip(strata, quotas, strict=True):
         held_out[members[:-1][:quota]] = True  # keep one group for training
     return held_out[group]

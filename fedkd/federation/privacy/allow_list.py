@@ -54,6 +54,7 @@ _PROBABILITIES = ("predictions", UNVALIDATED_ROUNDS, "codistillation", "bias", "
 SHARE_LEVELS = {
     "probabilities": _PROBABILITIES,
     "embeddings": (*_PROBABILITIES, "embeddings", PRETRAINED_EMBEDDINGS),
+    "statistics": (DEFAULTS,),  # An update needs this to share more than its parent did.
 }
 
 
@@ -61,7 +62,7 @@ def shared_entries(level: object, key: str) -> AllowList:
     """Return the list that a level of sharing stands for. ``key`` is its argument or option."""
     if not (isinstance(level, str) and level in SHARE_LEVELS):
         raise ScenarioError(
-            f"$key must be {' or '.join(map(repr, SHARE_LEVELS))}, not $value.",
+            f"$key must be one of {', '.join(map(repr, SHARE_LEVELS))}, not $value.",
             key=key,
             value=level,
             suggestion=closest(str(level), SHARE_LEVELS),
@@ -164,7 +165,7 @@ def how_to_allow(names: Sequence[str], key: str = "privacy.allow") -> str:
     if argument_name(key) == key:
         return f"add {_list_entries(names)} to `{key}`"
     levels = [level for level, entries in SHARE_LEVELS.items() if set(names) <= set(entries)]
-    return f"pass {option('--share', levels[0])}" if levels else f"omit `{argument_name(key)}`"
+    return f"pass {option('--share', levels[0] if levels else 'statistics')}"
 
 
 def _with_alternatives(hint: str, names: Collection[str]) -> str:

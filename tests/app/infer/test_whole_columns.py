@@ -10,6 +10,7 @@ import pytest
 
 import fedkd
 from fedkd.app.infer.fit_scenario import infer_scenario
+from fedkd.app.infer.request import Request
 from fedkd.columns import strings
 from fedkd.columns.cells import pack_cells
 from fedkd.data.config import DataConfig, LabelsConfig
@@ -39,7 +40,7 @@ def infer(tmp_path, monkeypatch):
     def infer(sites, label="label", text=None, bins=None):
         parts = read_sites(sites, {"label_column": label}).clients
         roles = ColumnRoles(text, label, "")
-        return infer_scenario(parts, roles, None, bins, labels={}, keeps_constants=False)
+        return infer_scenario(Request(), parts, roles, None, bins, labels={}, keeps_constants=False)
 
     return infer
 

@@ -8,7 +8,6 @@ from clients.client import load_client
 from clients.public_sets import accept_generator
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.anchored import TEACHING
-from fedkd.app.prepare.run_schema import schema_warnings
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, load_scenario

@@ -407,3 +407,9 @@ def _describe_sampling(plan: JobPlan) -> Iterator[str]:
         origin = "one generator that the server sends later, so you cannot review them now"
     text = f"This client draws the {sampling.num_samples} transfer samples from {origin}."
     yield Notice(text, code="sampled_queries", count=sampling.num_samples)
+    if sampling.statistic:
+        text = (
+            "  If a later job updates this job's student, its generator can describe this job's "
+            "samples too, also to sites that join only then."
+        )
+        yield Notice(text, code="later_generator")

@@ -7,18 +7,21 @@ import pytest
 from huggingface_hub import ModelCard
 
 import fedkd
+from fedkd.app.deploy.approval.decisions import receive_job, review_job
 from fedkd.app.deploy.job_creation import create_job
+from fedkd.app.deploy.scheduler import prepare_job
 from fedkd.app.deploy.spending import read_spending
 from fedkd.app.report.epsilon import PrivacyCosts
 from fedkd.app.scenario.load import read_scenario
 from fedkd.errors import BudgetError
+from fedkd.federation.protocol.job import Job
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.results.seed_result import load_results
 from tests.app.deploy import hospitals
 from tests.app.deploy.fetching import completed
 from tests.app.deploy.jobs import approve, run_job, submit
 from tests.app.deploy.reviews import reviews
-from tests.errors import raises
+from tests.errors import codes, raises
 from tests.patients import PATIENT_SCHEMA, patients
 
 pytestmark = pytest.mark.slow
@@ -87,3 +90,21 @@ def test_childs_card_lists_the_private_words_of_its_parent(tmp_path, monkeypatch
         child = fedkd.fit(sites, "label", public=public, parent=earlier, overrides=overrides)
         card = ModelCard.load(load_results(child.folder)[0].folder.main_student / "README.md")
         assert card.data.get("private_values") == expected
+
+
+def test_submitted_update_keeps_its_parents_privacy_and_schema(tmp_path):
+    policy = "epsilon = 5\nallow = ['defaults', 'votes', 'student_evaluation']"
+    root = hospitals.deploy(tmp_path, policy, size=100, names=("a", "b"))
+    settings = [f"{key}={value}" for key, value in SMALL.items()]
+    parent = completed(run_job(root, submit(root, *settings, "privacy.epsilon=2")))
+    text = 'name = "next"\nclients.count = 2\nlabels.keep = ["ill", "well"]\n'
+    status = prepare_job(root / "server", f"{text}data.transfer.max_samples = 100", parent)
+    job = Job.from_bytes((root / "server" / status.runs[0]).with_name("job.json").read_bytes())
+    assert job.scenario["privacy"] == {"epsilon": 2} and str(root) not in str(job.scenario)
+    assert "later_generator" in codes(review_after_receipt(root / "clients/a", job))
+    assert 2.8 < seed_guarantee(run_job(root, job)).epsilon < 3.1
+
+
+def review_after_receipt(client, job):
+    receive_job(client, job.to_bytes())
+    return review_job(client, job.id)

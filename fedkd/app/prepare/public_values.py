@@ -1,0 +1,85 @@
+"""The rule that keeps values from private rows out of a job and its student.
+
+Every site receives a job's schema and bins, and the student stores them, all without noise. A
+maximum or a rare category can reveal one person. So a run whose privacy settings ``hides_values``
+takes them from a declared schema or from public samples, or is refused.
+"""
+
+from collections.abc import Iterator
+
+from fedkd.app.scenario.config import Scenario
+from fedkd.app.scenario.paths import is_dataset_name
+from fedkd.data.schema import DataSchema
+from fedkd.errors import ScenarioError, argument_name
+
+_MAX_SHOWN_FIELDS = 50
+
+
+def check_public_values(scenario: Scenario) -> None:
+    """Raise :class:`ScenarioError` if a schema or bins would reveal what the settings withhold."""
+    if scenario.plan.privacy.hides_values and (errors := list(_find_private_values(scenario))):
+        raise ScenarioError.from_errors(errors)
+
+
+def _find_private_values(scenario: Scenario) -> Iterator[ScenarioError]:
+    uses_dp = scenario.plan.privacy.uses_dp
+    cause = "differential privacy" if uses_dp else "`privacy.allow`"
+    file = scenario.data.schema_
+    schema = DataSchema.read(file) if file else None
+    if schema.is_drafted if schema else _needs_schema(scenario):
+        draft = schema.model_copy(update={"description": ""}).to_dict() if schema else None
+        remedy = _describe_draft(draft, file) if draft else "`fedkd init` writes a draft to edit."
+        public = "" if uses_dp else "Pass public rows in `data.transfer.source`, or declare them. "
+        yield ScenarioError(
+            f"With {cause}, $key must declare each column's range or categories. They are shared "
+            "without noise, so they must not come from the data: a maximum or a rare category can "
+            "reveal one person.",
+            key="data.schema",
+            value=draft,
+            code="schema_required",
+            hint=public + remedy,
+        )
+    if scenario.labels.bins and scenario.labels.drafted:
+        is_argument = argument_name("labels.bins") != "labels.bins"
+        table = "Replace `[labels]` with edges from public knowledge, as in `bins = [0, 10, 50]`."
+        yield ScenarioError(
+            f"With {cause}, $key needs public edges, since they are shared without noise. Those "
+            "from your data are $value.",
+            key="labels.bins",
+            value=list(scenario.labels.bins),
+            code="drafted_bins",
+            hint="Pass edges from public knowledge in `labels.bins`." if is_argument else table,
+        )
+
+
+def _needs_schema(scenario: Scenario) -> bool:
+    """Return whether a simulation without a schema would read a table's layout from private rows.
+
+    Public rows give the ranges and categories. Under DP, not even a column's type may depend on a
+    private cell, unless the dataset is a published one.
+    """
+    data = scenario.data
+    if data.input_type != "table" or not scenario.plan.has_client_data:
+        return False
+    source = list(data.source.values()) if isinstance(data.source, dict) else data.source
+    sources = [source] if isinstance(source, str) else source
+    is_published = all(is_dataset_name("dataset", name) for name in sources)
+    return bool(scenario.plan.sampling) or (scenario.plan.privacy.uses_dp and not is_published)
+
+
+def _describe_draft(draft: dict[str, object], file: str | None) -> str:
+    """Say how to turn a draft into a declaration. The caller of ``fit`` gets it as Python code."""
+    edit = "Replace its values with public knowledge"
+    if argument_name("data.schema") != "schema":
+        return f"{file} was drafted from private rows. {edit}, and delete its `origin`."
+    fields = draft["fields"]
+    assert isinstance(fields, list)
+    lines = [f"    {key!r}: {value!r}," for key, value in draft.items() if key != "fields"]
+    lines += ["    'fields': [", *(f"        {field!r}," for field in fields[:_MAX_SHOWN_FIELDS])]
+    if len(fields) > _MAX_SHOWN_FIELDS:
+        lines.append(f"        ...,  # This error's `value` has all {len(fields)} fields.")
+    code = "\n".join(["schema = {", *lines, "    ],", "}"])
+    return (
+        f"This draft does come from your data. {edit}, delete its 'origin', and pass "
+        f"`schema=schema`.\n\n{code}"
+    )
