@@ -42,7 +42,9 @@ CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-
 ONNX_USAGE: str = CARD["onnx_usage"]
 
 
-def check_library_version(key: str, path: Path, library: str, saved: object) -> None:
+def check_library_version(
+    key: str, path: Path, library: str, saved: object, *, is_installable: bool = False
+) -> None:
     """Refuse a model that another major or minor version of a library has saved.
 
     Args:
@@ -50,6 +52,7 @@ def check_library_version(key: str, path: Path, library: str, saved: object) -> 
         path: Its file or directory.
         library: The name under which pip installs the library.
         saved: The version in the untrusted file. Anything but a version number is ignored.
+        is_installable: Whether fedkd's requirements allow that version, so that the hint names it.
 
     Raises:
         ModelError: With both versions, unless they differ only in the patch level.
@@ -57,14 +60,16 @@ def check_library_version(key: str, path: Path, library: str, saved: object) -> 
     installed = version(library)
     is_version = re.fullmatch(r"[0-9]{1,4}\.[0-9][0-9a-z.]{0,20}", str(saved))
     if is_version and str(saved).split(".")[:2] != installed.split(".")[:2]:
+        remedy = "Use it in the environment that saved it"
+        if is_installable:
+            remedy = f"Run `pip install {library}=={saved}`"
         raise ModelError(
             f"The model at $value was saved with {library} {saved}, and cannot be loaded with the "
             f"installed version {installed}.",
             key=key,
             value=str(path),
             code="library_version",
-            hint=f"Run `pip install {library}=={saved}`, which may need another version of Python "
-            "or fedkd, or train the model again here.",
+            hint=f"{remedy}, or train the model again here.",
         )
 
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
-import pytest
 from sklearn.compose import make_column_transformer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
@@ -17,7 +16,6 @@ from typer.testing import CliRunner
 
 import fedkd
 from fedkd.app.cli.app import app
-from fedkd.errors import ModelError
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.results.parent_scores import read_parent_scores
@@ -86,15 +84,6 @@ def read_inputs(folder, kind):
         "signals": lambda rows: np.array(rows, np.float32),
     }
     return readers[kind](values)
-
-
-def load_or_skip(folder):
-    try:
-        return fedkd.load_student(folder)
-    except ModelError as error:
-        if error.code == "library_version" and "scikit-learn" in str(error):
-            pytest.skip("the installed scikit-learn has another format for this estimator")
-        raise
 
 
 def outputs(model, inputs):

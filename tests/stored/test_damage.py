@@ -28,7 +28,7 @@ STUDENTS = [
 
 def unnoticed_damage(folder, inputs):
     """Return each damage to one file that changes the outputs, or whose error does not name it."""
-    before = archives.outputs(archives.load_or_skip(folder), inputs)
+    before = archives.outputs(fedkd.load_student(folder), inputs)
     unnoticed = []
     for file in sorted(path for path in folder.rglob("*") if path.is_file()):
         content = file.read_bytes()
@@ -51,7 +51,7 @@ def unnoticed_damage(folder, inputs):
 def test_damage_to_any_file_is_named_or_changes_nothing(release, name, state, stored, copied):
     folder = copied("students", name)
     if state == "saved again":
-        archives.load_or_skip(folder).save(folder)
+        fedkd.load_student(folder).save(folder)
     if state != "as stored":
         (folder / MANIFEST_FILE).write_text("[")
     kind = expected(release, "students")["models"][name]["inputs"]

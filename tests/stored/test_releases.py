@@ -26,7 +26,7 @@ MODELS = [
 
 
 def assert_predicts(path, root, values):
-    model = archives.load_or_skip(path) if path.is_dir() else pickle.loads(path.read_bytes())
+    model = fedkd.load_student(path) if path.is_dir() else pickle.loads(path.read_bytes())
     actual = archives.outputs(model, archives.read_inputs(root, values["inputs"]))
     for key in ("classes", "decisions"):
         assert json.dumps(actual[key]) == json.dumps(values[key])  # True is not 1 here.

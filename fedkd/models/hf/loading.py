@@ -81,7 +81,7 @@ def _refuse_newer_checkpoint(folder: Path) -> None:
         for version in (saved, import_transformers().__version__)
     )
     if saved_release > installed_release:
-        check_library_version("model.name", folder, "transformers", saved)
+        check_library_version("model.name", folder, "transformers", saved, is_installable=True)
 
 
 def load_vision_config(folder: Path, name: str) -> tuple[Any, Any]:

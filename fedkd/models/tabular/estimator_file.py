@@ -11,6 +11,7 @@ import math
 import re
 import warnings
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -26,13 +27,20 @@ from fedkd.cache.keys import digest
 from fedkd.cache.memory import SizedCache
 from fedkd.models.determinism import single_thread
 from fedkd.models.serialization import check_library_version
+from fedkd.models.tabular.estimator_upgrade import (
+    EARLIER_TYPES,
+    LEAF,
+    NO_CATEGORIES,
+    NUMERIC_SPLIT,
+    ConversionError,
+    is_earlier_version,
+    upgrade_archive,
+    upgrade_estimator,
+)
 
 SCHEMA_FILE = "schema.json"
 MAX_EXPANSION = 16  # bytes read per byte of the file, since nodes can share an array
 MAX_CACHED_BYTES = 2**26  # of files, for all clients of a process together
-_LEAF = -1
-_NUMERIC_SPLIT = 0
-_NO_CATEGORIES = -1
 _TREE = "sklearn.tree._tree.Tree"
 _PREDICTOR = "sklearn.ensemble._hist_gradient_boosting.predictor.TreePredictor"
 # For each of skops's node types, the Python types that the supported estimators contain.
@@ -63,18 +71,15 @@ def read_estimator(file: Path, num_features: int, num_classes: int) -> Any:
 
     Raises:
         ModelError: If the file is damaged, has other types or inconsistent arrays, or is in the
-            format of another version of scikit-learn.
+            format of a version of scikit-learn that cannot be converted.
     """
-    skops = import_module("skops.io")  # slow import
     try:
-        archive = _checked_archive(file, num_features)
         # The checks decide whether an estimator from another version can be used.
-        with warnings.catch_warnings(action="ignore", category=InconsistentVersionWarning):
-            estimator = skops.loads(archive, trusted=[_TREE, _PREDICTOR])
+        estimator = _load_upgraded(_checked_archive(file, num_features), [_TREE, _PREDICTOR])
         if estimator is not None:
             _check_estimator(estimator, num_features, num_classes)
     except Exception as error:  # An arbitrary state can make the libraries raise anything.
-        check_saved_versions(file)
+        check_saved_versions(file, allow_earlier=not isinstance(error, ConversionError))
         raise corrupt_model_error("estimator", file, str(error)[:200].rstrip(".")) from error
     return estimator
 
@@ -96,18 +101,58 @@ def _read_with_size(file: Path, num_features: int, num_classes: int, _: str) -> 
 _cached_estimators = SizedCache(_read_with_size, lambda result: result[1], MAX_CACHED_BYTES)
 
 
-def check_saved_versions(file: Path) -> None:
-    """Raise :class:`ModelError` if another release of scikit-learn or skops wrote a skops file."""
+def read_trusted_estimator(file: Path, trusted: list[str], features: Any) -> Any:
+    """Load any estimator without checking its arrays, and convert an earlier version's form.
+
+    Args:
+        file: Written by ``skops.io.dump``.
+        trusted: The types that it may have, besides those that skops trusts.
+        features: Made-up rows, on which a converted estimator shows whether it lacks an attribute.
+    """
+    trusted = [*trusted, *EARLIER_TYPES]  # They remain when it is saved again.
+    sklearn_version, _ = _saved_versions(file)
+    if not is_earlier_version(sklearn_version):
+        return import_module("skops.io").load(file, trusted=trusted)
+    schema, members = _read_archive(file)
+    upgrade_archive(_nodes(schema), members)
+    estimator = _load_upgraded(_to_archive(schema, members), trusted)
+    # A ValueError only means that it refuses such rows.
+    with single_thread(), suppress(ValueError), warnings.catch_warnings(action="ignore"):
+        estimator.predict_proba(features)
+    return estimator
+
+
+def _load_upgraded(archive: bytes, trusted: list[str]) -> Any:
+    skops = import_module("skops.io")  # slow import
+    with warnings.catch_warnings(action="ignore", category=InconsistentVersionWarning):
+        estimator = skops.loads(archive, trusted=trusted)
+    upgrade_estimator(estimator)
+    return estimator
+
+
+def check_saved_versions(file: Path, *, allow_earlier: bool) -> None:
+    """Raise :class:`ModelError` if another release of scikit-learn or skops wrote a skops file.
+
+    Args:
+        file: Written by ``skops.io.dump``.
+        allow_earlier: Whether to accept the releases of scikit-learn whose form is converted.
+    """
+    sklearn_version, skops_version = _saved_versions(file)
+    if not (allow_earlier and is_earlier_version(sklearn_version)):
+        check_library_version("estimator", file, "scikit-learn", sklearn_version)
+    check_library_version("estimator", file, "skops", skops_version)
+
+
+def _saved_versions(file: Path) -> tuple[object, object]:
+    """Return the versions of scikit-learn and skops that a file names, or None for each."""
     try:
         schema, _ = _read_archive(file)
         states = (node["content"] for node in _nodes(schema) if node["__loader__"] == "DictNode")
         stamps = [state["_sklearn_version"] for state in states if "_sklearn_version" in state]
         sklearn_version = json.loads(stamps[0]["content"]) if stamps else None
-        skops_version = schema["_skops_version"]
+        return sklearn_version, schema["_skops_version"]
     except Exception:  # The file is damaged, which its loader reports.
-        return
-    check_library_version("estimator", file, "scikit-learn", sklearn_version)
-    check_library_version("estimator", file, "skops", skops_version)
+        return None, None
 
 
 def _require(condition: object, problem: str) -> None:
@@ -125,8 +170,19 @@ def _read_archive(file: Path) -> tuple[Any, dict[str, bytes]]:
 
 
 def _checked_archive(file: Path, num_features: int) -> bytes:
-    """Return a copy of a skops archive with only such nodes as can be constructed safely."""
+    """Return a copy of a skops archive in the current form, which can be constructed safely."""
     schema, members = _read_archive(file)
+    max_bytes = MAX_EXPANSION * file.stat().st_size
+    _check_archive(schema, members, num_features, max_bytes)  # also bounds the conversion's memory
+    if upgrade_archive(_nodes(schema), members):
+        _check_archive(schema, members, num_features, max_bytes)
+    return _to_archive(schema, members)
+
+
+def _check_archive(
+    schema: Any, members: dict[str, bytes], num_features: int, max_bytes: int
+) -> None:
+    """Remove the unused nodes in place, and refuse any other that is unsafe to construct."""
     num_bytes = 0
     for index, node in enumerate(_nodes(schema), start=1):
         if _UNUSED_TYPES.fullmatch(_type_name(node)):
@@ -137,12 +193,16 @@ def _checked_archive(file: Path, num_features: int) -> bytes:
         node["__id__"] = index
         if node["__loader__"] == "NdArrayNode" and node["type"] == "numpy":
             num_bytes += len(members[node["file"]])
-    _require(num_bytes <= MAX_EXPANSION * file.stat().st_size, "it repeats its arrays too often")
+    _require(num_bytes <= max_bytes, "it repeats its arrays too often")
+    for data in members.values():
+        _check_array_size(data)
+
+
+def _to_archive(schema: Any, members: dict[str, bytes]) -> bytes:
     copy = io.BytesIO()
     with ZipFile(copy, "w") as archive:
         archive.writestr(SCHEMA_FILE, json.dumps(schema))
         for name, data in members.items():
-            _check_array_size(data)
             archive.writestr(name, data)
     return copy.getvalue()
 
@@ -169,8 +229,8 @@ def _check_node(node: dict[str, Any], num_features: int) -> None:
     allowed = _ALLOWED_TYPES.get(node["__loader__"])
     _require(allowed and re.fullmatch(allowed, name), f"it has the unsupported type {name}")
     if name == _TREE:
-        # Its constructor allocates one class count per output and, since scikit-learn 1.10, one
-        # category count per feature, however many there are. `_check_tree` checks those counts.
+        # Its constructor allocates one class count per output and one category count per
+        # feature, however many there are. `_check_tree` checks those counts.
         arguments = node["__reduce__"]["args"]["content"]
         _require(_is_number(arguments[0], num_features), "a tree expects other features")
         _require(_is_number(arguments[2], 1), "a tree has several outputs")
@@ -198,8 +258,6 @@ def _check_estimator(estimator: Any, num_features: int, num_classes: int) -> Non
     if hasattr(estimator, "n_jobs"):
         estimator.n_jobs = None  # The file must not choose how many threads start.
     check = _CHECKS[type(estimator)]
-    for name, default in type(estimator)().get_params().items():
-        vars(estimator).setdefault(name, default)  # The version that saved it may have had others.
     check(estimator, num_features, len(classes))
     with single_thread(), np.errstate(all="ignore"):
         probs = estimator.predict_proba(np.zeros((2, num_features)))
@@ -231,16 +289,15 @@ def _check_tree(estimator: Any, num_features: int, num_values: int) -> None:
     _require(nodes.node_count == nodes.capacity > 0, "a tree has the wrong number of nodes")
     _require(nodes.value.shape[1:] == (1, num_values), "a tree has the wrong number of values")
     left = nodes.children_left
-    _check_branches(left == _LEAF, left, nodes.children_right, nodes.feature, num_features)
+    _check_branches(left == LEAF, left, nodes.children_right, nodes.feature, num_features)
     depth = nodes.compute_node_depths().max() - 1
     _require(depth <= nodes.max_depth <= nodes.node_count, "a tree has the wrong depth")
     _check_numeric_features(estimator)
-    if hasattr(nodes, "split_kind"):  # since scikit-learn 1.10
-        # Categories are one-hot encoded. Only a categorical split reads its `left_cat_bitset`.
-        kinds = nodes.split_kind
-        is_numeric = (kinds == _NUMERIC_SPLIT) | ((kinds == _LEAF) & (left == _LEAF))
-        _require(is_numeric.all(), "it has categorical splits")
-        _require((nodes._n_categories == _NO_CATEGORIES).all(), "it has categorical features")
+    # Categories are one-hot encoded. Only a categorical split reads its `left_cat_bitset`.
+    kinds = nodes.split_kind
+    is_numeric = (kinds == NUMERIC_SPLIT) | ((kinds == LEAF) & (left == LEAF))
+    _require(is_numeric.all(), "it has categorical splits")
+    _require((nodes._n_categories == NO_CATEGORIES).all(), "it has categorical features")
 
 
 def _check_numeric_features(estimator: Any) -> None:
@@ -318,11 +375,6 @@ def _check_constant(estimator: Any, num_features: int, num_classes: int) -> None
 def _check_linear(estimator: Any, num_features: int, num_classes: int) -> None:
     width = _num_scores(num_classes)
     _check_shapes(estimator, coef_=(width, num_features), intercept_=(width,))
-    if "multi_class" not in estimator.get_params():
-        # scikit-learn 1.7 had further ways to turn the same coefficients into probabilities.
-        mode = "ovr" if estimator.solver == "liblinear" else vars(estimator).get("multi_class")
-        removed = "multinomial" if num_classes == 2 else "ovr"
-        _require(mode != removed, "it needs the argument multi_class")
 
 
 def _check_naive_bayes(estimator: Any, num_features: int, num_classes: int) -> None:

@@ -30,7 +30,7 @@ from fedkd._utils.user_code import find_function, short_name
 from fedkd.data.labels import LabelSpec
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import ModelError
-from fedkd.models.tabular.estimator_file import check_saved_versions
+from fedkd.models.tabular.estimator_file import check_saved_versions, read_trusted_estimator
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.models.tabular.selectors import (
     accepts_encoding,
@@ -262,10 +262,9 @@ class OwnEstimator:
         """Read a file with the types that skops trusts, or that a toy fit of the estimator has.
 
         The file thus cannot choose what is imported or fitted. Its arrays are not checked, so
-        nothing would show whether another release of scikit-learn reads them in the same way.
+        it must come from the installed release of scikit-learn, or from one that is converted.
         """
-        check_saved_versions(file)
-        skops = import_module("skops.io")
+        check_saved_versions(file, allow_earlier=True)
         find_function(record["name"], _KEY)  # Its error says how to register the function.
         estimator = cls(record["name"])
         classes = np.intersect1d(record["classes"], np.arange(num_classes)).astype(np.int64)
@@ -275,26 +274,29 @@ class OwnEstimator:
         try:
             if record.get("format"):
                 estimator.format = RowFormat.model_validate(record["format"])
-            trusted = estimator._fitted_types(encoder)
-            estimator.inner = skops.load(file, trusted=trusted)
+            features = estimator._made_up_features(encoder)
+            trusted = estimator._fitted_types(features.copy())  # A step may work in place.
+            estimator.inner = read_trusted_estimator(file, trusted, features)
         except Exception as error:  # An arbitrary state can make the libraries raise anything.
+            check_saved_versions(file, allow_earlier=False)
             raise corrupt_model_error("estimator", file, str(error)[:200].rstrip(".")) from error
         return estimator
 
-    def _fitted_types(self, encoder: TableEncoder) -> list[str]:
+    def _made_up_features(self, encoder: TableEncoder) -> Any:
+        """Return enough rows for a toy fit, in the format that the estimator was fitted on."""
+        count = _TOY_SAMPLES_PER_CLASS * len(self.classes_) + encoder.dim
+        if self.format:
+            return self.format.convert(self.format.made_up_rows(encoder.probe_rows(), count))
+        return np.random.default_rng(0).random((count, encoder.dim), np.float32)
+
+    def _fitted_types(self, features: Any) -> list[str]:
         """Fit made-up rows, and return the estimator's types that skops does not trust."""
         skops = import_module("skops.io")
-        num_classes = len(self.classes_)
-        count = _TOY_SAMPLES_PER_CLASS * num_classes + encoder.dim
-        if self.format:
-            features = self.format.convert(self.format.made_up_rows(encoder.probe_rows(), count))
-        else:
-            features = np.random.default_rng(0).random((count, encoder.dim), np.float32)
         for part in _weighted_parts(self.inner):  # The made-up rows lack the user's labels.
             part.set_params(class_weight=None)
         # If it refuses such rows, the types of its unfitted parts often suffice.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
-            self.inner.fit(features, np.arange(count) % num_classes)
+            self.inner.fit(features, np.arange(len(features)) % len(self.classes_))
         return list(skops.get_untrusted_types(data=skops.dumps(self.inner)))
 
     def error(self, message: str, hint: str | None = None, code: str | None = None) -> ModelError:
