@@ -209,8 +209,10 @@ def test_dp_needs_a_schema_and_offers_a_draft_that_runs(privacy):
     names = {}
     exec(str(refusal.value).partition("\n\n")[2], names)
     assert names["schema"] == refusal.value.value
-    scenario = inferred([NORTH, SOUTH], schema=names["schema"], **privacy)
-    assert scenario.privacy.epsilon == 1 and DataSchema.read(scenario.data.schema_).is_drafted
+    with raises(ValueError, key="schema", code="schema_required"):
+        fedkd.fit([NORTH, SOUTH], "ill", schema=names["schema"], **privacy)
+    del names["schema"]["origin"]
+    assert inferred([NORTH, SOUTH], schema=names["schema"], **privacy).privacy.epsilon == 1
 
 
 @pytest.mark.slow

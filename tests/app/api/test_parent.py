@@ -235,7 +235,6 @@ def test_private_child_keeps_a_class_that_its_sites_lack(tmp_path):
     parent = fit(table("bce", 1500), tmp_path, epsilon=3, **private)
     child = fit(table("abe", 900, 1), tmp_path, epsilon=1.3, parent=parent, algorithm=None)
     assert min(recalls(child.student, table("abce", 400, 9)).values()) > 0.8
-    assert "update_without_dp" in codes(fit(table("ab", 200, 1), tmp_path, parent=parent).warnings)
 
 
 @pytest.mark.parametrize("num_old", [0, 30])

@@ -365,13 +365,13 @@ def test_only_the_operator_says_who_the_people_are():
 @pytest.mark.slow
 def test_job_with_dp_needs_a_declared_schema_at_every_door(result):
     options = "--set privacy.epsilon=1 --set algorithm={}"
-    with raises(ScenarioError, key="data.schema", code="drafted_schema"):
+    with raises(ScenarioError, key="data.schema", code="schema_required"):
         cli(f"export {result.folder} other --job --bounded {options}")
-    with raises(ScenarioError, key="data.schema", code="drafted_schema"):
+    with raises(ScenarioError, key="data.schema", code="schema_required"):
         invite(*PRIVATE[:2])
     assert not (Path("other").exists() or Path("server").exists())
     enroll()
-    with raises(ScenarioError, key="data.schema", code="drafted_schema"):
+    with raises(ScenarioError, key="data.schema", code="schema_required"):
         submit(*PRIVATE[:2])
 
     cli(f"export {result.folder} other --job --bounded {options} --set {DECLARED}")

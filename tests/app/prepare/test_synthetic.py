@@ -8,6 +8,7 @@ from clients.client import load_client
 from clients.public_sets import accept_generator
 from fedkd._utils.files import read_arrays
 from fedkd.algorithms.anchored import TEACHING
+from fedkd.app.prepare.public_values import check_public_values
 from fedkd.app.run.runner import run_scenario
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, load_scenario
@@ -98,12 +99,14 @@ def test_check_warns_if_knot_cannot_follow_the_majority(tmp_path, objective, cha
     assert found & {"no_majority"} == expected
 
 
-@pytest.mark.parametrize("is_drafted", [False, True])
-def test_check_warns_that_dp_does_not_cover_drafted_bins(tmp_path, is_drafted):
-    labels = {"bins": [0.0, 1.0, 2.0], "drafted": is_drafted}
-    scenario = hospitals(tmp_path, labels=labels, **{"privacy.epsilon": 3.0})
-    found = {warning.code for warning in schema_warnings(scenario)}
-    assert ("drafted_bins" in found) == is_drafted
+def test_dp_refuses_drafted_bins(tmp_path):
+    def scenario(is_drafted):
+        labels = {"bins": [0.0, 1.0, 2.0], "drafted": is_drafted}
+        return hospitals(tmp_path, labels=labels, **{"privacy.epsilon": 3.0})
+
+    check_public_values(scenario(False))
+    with raises(ScenarioError, key="labels.bins", code="drafted_bins"):
+        check_public_values(scenario(True))
 
 
 def test_check_names_each_release_of_a_student_once(tmp_path):

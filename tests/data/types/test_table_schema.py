@@ -207,18 +207,14 @@ def test_violations_are_refused_unless_they_are_repaired(tmp_path):
     schema.model_copy(update={"origin": "drafted"}).write(tmp_path / "schema.json")
     drafted = codes(fedkd.plan(settings).warnings)
     assert ("schema_out_of_range", "age") not in drafted
-    assert ("drafted_schema", None) in codes(
-        fedkd.plan(settings, {"privacy.epsilon": 3.0}).warnings
-    ) - drafted
 
 
 @pytest.mark.slow
-def test_private_run_discloses_a_drafted_schema(tmp_path):
+def test_private_run_refuses_a_drafted_schema(tmp_path):
     private, public = patients(200, 0), patients(60, 1)
     settings = scenario(tmp_path, private, public, draft_schema([private, public]))
-    run = fedkd.run(settings, {"privacy.epsilon": 3.0, "student.epochs": 2})
-    for file in (run.report, find_student_dir(run.folder, None) / "README.md"):
-        assert "drafted" in file.read_text(encoding="utf-8")
+    with raises(StructuredError, key="data.schema", code="schema_required"):
+        fedkd.run(settings, {"privacy.epsilon": 3.0})
 
 
 @pytest.mark.slow
