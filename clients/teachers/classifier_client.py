@@ -208,6 +208,11 @@ class ClassifierClient:
             # whereas the teacher may also know classes that this data lacks.
             if get_pretrained_teacher(self.client) is None:
                 arrays["class_prior"] = self._class_prior(probs)
+        # Class frequencies already tell the server how far to trust the teacher on each class.
+        if set_name == "transfer" and "class_prior" not in arrays and self._declares_classes:
+            classes = np.array(self._cached(f"classes-{public_id[:16]}", self._find_classes))
+            if classes.any() and not classes.all():
+                arrays["classes"] = classes
         return Release(
             Probabilities.kind,
             arrays,
@@ -215,6 +220,28 @@ class ClassifierClient:
             label_id=self.client.label_id,
             row_range=row_range,
         )
+
+    @property
+    def _declares_classes(self) -> bool:
+        """Whether the teacher may list its classes. Once it learns from others, it has them all."""
+        client = self.client
+        is_protected = get_mechanism(client.policy).protection is not None
+        return not (is_protected or client.round or client.pretrains)
+
+    def _find_classes(self) -> GenericArray:
+        """Mark a pretrained teacher's outputs, or the classes that enough of the people have."""
+        client = self.client
+        if (pretrained := get_pretrained_teacher(client)) is not None:
+            inputs = client.public_inputs("transfer")
+            with single_thread():
+                has_class = pretrained.find_classes(inputs, client.config.class_names)
+            # A function that returns dicts may leave out unlikely classes.
+            return np.asarray(has_class | self.probabilities().any(axis=0), np.uint8)
+        data = client.load_private_data("private")
+        people = data.get("group") or range(len(data["label"]))
+        labels = [label for label, _ in set(zip(data["label"], people, strict=True))]
+        counts = np.bincount(labels, minlength=len(client.config.class_names))
+        return np.asarray(counts >= client.min_document_frequency, np.uint8)
 
     def bias(self) -> Float32Array:
         """Estimate the teacher's class bias b_k on random inputs, shape (num_classes,).

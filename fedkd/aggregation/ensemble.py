@@ -65,6 +65,33 @@ class AddedTeacher:
 
 
 @dataclass(frozen=True)
+class Consensus:
+    """What teachers with different classes say together; see :mod:`.class_sets`.
+
+    Attributes:
+        probs: Class probabilities, shape (num_samples, num_classes).
+        factors: What is left of each class's odds after the limits, shape (num_classes,).
+    """
+
+    probs: Float32Array
+    factors: Float32Array
+
+    def complete(self, probs: Float32Array, has_class: BoolArray, rows: slice) -> Float32Array:
+        """Keep a teacher's odds among its own classes, and fill in all else.
+
+        Args:
+            probs: Its positive probabilities for the ``rows``, shape (chunk_size, num_classes).
+            has_class: Its classes, shape (num_classes,).
+            rows: The samples.
+        """
+        completed = self.probs[rows].copy()
+        own = probs[:, has_class] * self.factors[has_class]
+        mass = completed[:, has_class].sum(axis=1, keepdims=True)
+        completed[:, has_class] = own / own.sum(axis=1, keepdims=True) * mass
+        return completed
+
+
+@dataclass(frozen=True)
 class Ensemble(ABC):
     """Teacher predictions on a public dataset, with lazy corrections, e.g. for class priors.
 
@@ -77,6 +104,9 @@ class Ensemble(ABC):
         class_counts: Relative class counts, shape (num_teachers, num_classes); zero if unknown.
         mask: Available predictions, shape (num_teachers, num_samples), or None if all are. Missing
             predictions are read as uniform and must get zero weight.
+        coverage: Whether each teacher has each class, shape (num_teachers, num_classes), or None if
+            none lacks any. For a secure sum, it is the weight of the members that have the class.
+        consensus: What fills in the classes that a teacher lacks, once they are merged.
         prior_factors: Prior-correction factors, shape (num_teachers, num_classes), if any.
         prior_strength: Exponent of the prior correction, from 0 to 1.
         trust_weights: Weight multipliers, shape (num_teachers,).
@@ -102,6 +132,8 @@ class Ensemble(ABC):
     odds: FloatArray | None = None
     class_counts: Float64Array | None = None
     mask: BoolArray | None = None
+    coverage: Float64Array | None = None
+    consensus: Consensus | None = None
     prior_factors: Float64Array | None = None
     prior_strength: float = 0.0
     trust_weights: Float64Array | None = None
@@ -157,6 +189,7 @@ class Ensemble(ABC):
             odds=insert(self.odds, 1),
             class_counts=insert(self.class_counts, 0),
             mask=insert(self.mask, True),
+            coverage=insert(self.coverage, 1),
             instance_weights=insert(self.instance_weights, teacher.weights),
             prior_factors=insert(self.prior_factors, teacher.prior_factors),
             **changes,

@@ -8,19 +8,15 @@ A scheme decides how much teacher k counts on the sample x. A method's ``weights
 - ``bias``: It counts by ‖p_k(x) − b_k‖₂, where the *bias vector* b_k is its mean prediction on
   random inputs. A teacher thus counts for little where it only repeats what it would say anyway.
 
-To add a scheme, name it in ``WeightingScheme``, give it a branch in :func:`scheme_weights`, and
-test it in ``tests/aggregation/test_weights.py``. Describe it for users in
-:data:`fedkd.methods.base.WEIGHTS_DESCRIPTION` and
+To add a scheme, subclass :class:`Weighting`, and name it in ``WeightingScheme`` and ``WEIGHTINGS``.
+The server's mean and each client's term in a secure sum both ask that object. Describe it for users
+in :data:`fedkd.methods.base.WEIGHTS_DESCRIPTION` and
 :func:`fedkd.aggregation.functional.teacher_weights`.
-
-Under secure aggregation, each client computes its own unnormalized weight, without seeing the other
-teachers or ``sizes``. A new scheme's weights must then lie in [0, 1], or
-:func:`fedkd.federation.privacy.secure_aggregation.fixed_point.fixed_point_scale` must know their
-bound. That applies to one-shot runs: masked anchored rounds accept only ``size`` and ``uniform``.
 """
 
+import math
 from collections.abc import Iterable
-from typing import Literal, assert_never
+from typing import Literal
 
 import numpy as np
 
@@ -28,8 +24,65 @@ from fedkd._utils.arrays import Float64Array, FloatArray
 from fedkd.errors import ScenarioError
 
 WeightingScheme = Literal["uniform", "size", "bias", "norm"]
-# The schemes that ignore the predictions, so that each teacher's share is known before it trains.
-CONSTANT_SCHEMES = ("uniform", "size")
+
+
+class Weighting:
+    """How much a teacher counts, judged without the others. In this base class, all count equally.
+
+    Attributes:
+        is_constant: Whether it ignores the predictions, so that a teacher's share is known before
+            it trains. Masked anchored rounds need that.
+        uses_sizes: Whether it needs each teacher's number of samples.
+        uses_bias: Whether it needs each teacher's bias vector.
+    """
+
+    is_constant = True
+    uses_sizes = False
+    uses_bias = False
+
+    def base_weight(self, share: float) -> float:
+        """Return a teacher's weight apart from its predictions, given its share of the samples."""
+        return share if self.uses_sizes else 1.0
+
+    def weigh(self, probs: FloatArray, share: float, bias: FloatArray | None) -> FloatArray:
+        """Return a teacher's unnormalized weights, shape (num_samples,).
+
+        Args:
+            probs: Its strictly positive probabilities, shape (num_samples, num_classes).
+            share: Its share of the training samples.
+            bias: Its bias vector, shape (num_classes,), if ``uses_bias``.
+        """
+        return np.full(len(probs), self.base_weight(share))
+
+    def max_sum(self, num_teachers: int) -> float:
+        """Return a bound on the sum of the weights, so that a secure sum cannot overflow."""
+        return 1.0 if self.uses_sizes else float(num_teachers)
+
+
+class _Size(Weighting):
+    uses_sizes = True
+
+
+class _Norm(Weighting):
+    is_constant = False
+
+    def weigh(self, probs: FloatArray, share: float, bias: FloatArray | None) -> FloatArray:
+        return _confidence(probs, bias if self.uses_bias else None)
+
+
+class _Bias(_Norm):
+    uses_bias = True
+
+    def max_sum(self, num_teachers: int) -> float:
+        return num_teachers * math.sqrt(2)  # the simplex's diameter
+
+
+WEIGHTINGS: dict[WeightingScheme, Weighting] = {
+    "uniform": Weighting(),
+    "size": _Size(),
+    "bias": _Bias(),
+    "norm": _Norm(),
+}
 
 
 def scheme_weights(
@@ -59,17 +112,16 @@ def scheme_weights(
         ScenarioError: If the ``bias`` scheme lacks a bias vector for some teacher.
     """
     trust = np.ones(np.asarray(predictions).shape[:2]) if factors is None else factors
-    if weighting == "uniform":
-        weights = trust
-    elif weighting == "size":
-        counts = np.asarray(sizes, np.float64)
-        weights = (counts / (counts.sum() or 1.0))[:, None] * trust
-    elif weighting == "bias" or weighting == "norm":  # noqa: PLR1714  # lets mypy find a new scheme
-        vectors = _checked_bias(bias, len(trust)) if weighting == "bias" else [None] * len(trust)
-        pairs = zip(predictions, vectors, strict=True)
-        weights = np.stack([_confidence(probs, b) for probs, b in pairs]) * trust
+    scheme = WEIGHTINGS[weighting]
+    counts = np.asarray(sizes, np.float64)
+    shares = counts / (counts.sum() or 1.0)
+    if scheme.is_constant:  # The predictions need not be read.
+        weights = np.array([[scheme.base_weight(share)] for share in shares]) * trust
     else:
-        assert_never(weighting)
+        vectors = _checked_bias(bias, len(trust)) if scheme.uses_bias else [None] * len(trust)
+        weights = (
+            np.stack(list(map(scheme.weigh, predictions, shares, vectors, strict=True))) * trust
+        )
     if not normalize:
         return weights
     all_zero = weights.sum(axis=0) <= 0

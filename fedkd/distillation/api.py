@@ -251,7 +251,7 @@ def distill(
     _check_generator(generator, class_names)
 
     with fork_rng(seed, None if device is None else torch.device(device)), show_progress(progress):
-        classes, probs = query_teachers(
+        classes, probs, coverage = query_teachers(
             teachers,
             inputs,
             transfer,
@@ -274,6 +274,7 @@ def distill(
             ensemble,
             names=tuple(map(str, teachers)),
             num_augmented=num_generated,
+            coverage=coverage,
         )
         settings = PipelineSettings(
             [method],
@@ -366,7 +367,7 @@ def _check_arguments(method: Method, values: Mapping[str, Any]) -> None:
         message = f"`method={method.name!r}` requires $key."
         hint = "Pass each teacher's hidden features of `transfer`, or use 'knot' or 'kd'."
         raise ArgumentError(message, key="embeddings", hint=hint)
-    if "bias" not in given and method.weights == "bias":
+    if "bias" not in given and method.weighting.uses_bias:
         raise ArgumentError("$key is required for `weights='bias'`.", key="bias")
 
 

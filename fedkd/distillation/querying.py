@@ -5,9 +5,10 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array
+from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import track
+from fedkd.aggregation.class_sets import stack_coverage
 from fedkd.data.samples import format_truncated
 from fedkd.distillation.teachers import (
     check_numbering,
@@ -31,7 +32,7 @@ def query_teachers(
     order_matters: bool,
     batch_size: int,
     num_generated: int = 0,
-) -> tuple[Names, Float32Array]:
+) -> tuple[Names, Float32Array, Float64Array | None]:
     """Run all teachers on the transfer set, and align their classes.
 
     Args:
@@ -45,7 +46,8 @@ def query_teachers(
         num_generated: The number of augmented samples, which come last.
 
     Returns:
-        The classes, and probabilities of shape (num_samples, num_teachers, num_classes).
+        The classes, probabilities of shape (num_samples, num_teachers, num_classes), and the
+        ``coverage`` of an ensemble.
     """
     if unknown := [name for name in label_maps if name not in teachers]:
         hint = f"Its keys must be among {format_truncated(list(map(repr, teachers)))}."
@@ -64,11 +66,13 @@ def query_teachers(
     unmapped = {keys[name]: output for name, output in outputs.items() if not maps[name]}
     warn_all(check_numbering(unmapped))
     classes = classes or infer_classes(unmapped, order_matters=order_matters)
-    aligned = {keys[name]: _align(outputs[name], classes, maps[name], name) for name in teachers}
+    matrices = {name: _match(outputs[name], classes, maps[name], name) for name in teachers}
+    aligned = {keys[n]: (outputs[n][1] @ m).astype(np.float32) for n, m in matrices.items()}
+    coverage = stack_coverage(np.array([matrix.any(axis=0) for matrix in matrices.values()]))
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]
     warn_all(check_class_order(aligned, named, classes))
-    return classes, np.stack(list(aligned.values()), axis=1)
+    return classes, np.stack(list(aligned.values()), axis=1), coverage
 
 
 def _read_label_map(label_map: Any, teacher: Any) -> dict[str, str]:
@@ -80,10 +84,10 @@ def _read_label_map(label_map: Any, teacher: Any) -> dict[str, str]:
     return {as_names([old], key)[0]: as_names([new], key)[0] for old, new in label_map.items()}
 
 
-def _align(
+def _match(
     output: NamedProbs, classes: Names, label_map: Mapping[str, str], teacher: Any
-) -> Float32Array:
-    """Return a teacher's probabilities of ``classes``, shape (num_samples, num_classes).
+) -> Float64Array:
+    """Return the matrix from a teacher's outputs to ``classes``, shape (num_outputs, num_classes).
 
     The columns of a bare array are ``classes``, unless ``label_map`` names them by index.
     """
@@ -93,8 +97,7 @@ def _align(
         message = f"$key must have one column for each of {len(names)} classes, but it has $value."
         raise ArgumentError(message, key=f"teachers[{teacher!r}]", value=probs.shape[1])
     key = f"label_maps[{teacher!r}]"
-    matrix = match_classes(names, classes, label_map, key=key, error=ArgumentError)
-    return (probs @ matrix).astype(np.float32)
+    return match_classes(names, classes, label_map, key=key, error=ArgumentError)
 
 
 def check_class_order(

@@ -87,7 +87,7 @@ def teacher_steps(
         PREDICT,
         compute=predict or teacher_functions.predict_queries,
         release=TeacherProbabilities(rows),
-        reveals=Probabilities.reveals,
+        reveals=f"{Probabilities.reveals} and, without DP, which classes the teacher has",
         consent=("predictions", "bias") if requests.masks_bias else ("predictions",),
     )
     if count := requests.num_bias_inputs:

@@ -76,4 +76,4 @@ def parse_methods(specs: Sequence[MethodSpec]) -> tuple[Method, ...]:
 
 def needs_bias(methods: Sequence[Method]) -> bool:
     """Return whether any method needs bias vectors (mean teacher predictions on random inputs)."""
-    return any(method.weights == "bias" for method in methods)
+    return any(method.weighting.uses_bias for method in methods)

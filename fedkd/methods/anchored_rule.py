@@ -17,7 +17,6 @@ from fedkd._utils.arrays import Float64Array, FloatArray, softmax
 from fedkd.aggregation.anchored_targets import aggregate_steps, steps_as_probs
 from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.ensemble import PROB_FLOOR, ArrayEnsemble, Ensemble
-from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.calibration.validation import Validation, ValidationSums
 from fedkd.errors import Notice
 from fedkd.methods.base import Method
@@ -130,7 +129,7 @@ class AggregationRule:
 
     def weight(self, clients: Iterable[str]) -> int:
         """Return the clients' total size if the method weights by size, or else their number."""
-        return sum(self.sizes[name] if self.method.weights == "size" else 1 for name in clients)
+        return sum(self.sizes[name] if self.method.weighting.uses_sizes else 1 for name in clients)
 
     def combine(self, anchor: Float64Array, changes: Iterable[Change]) -> Float64Array:
         """Aggregate the changes to the ``anchor``, shape (num_queries, num_classes), into one.
@@ -153,7 +152,7 @@ class AggregationRule:
         steps = []
         for change in changes:
             record.shares[change.client] = change.share
-            if self.method.weights not in CONSTANT_SCHEMES:
+            if not self.method.weighting.is_constant:
                 steps.append(change.probs / change.share)
             yield change
         if steps:
@@ -179,7 +178,7 @@ class AggregationRule:
     def _is_sum(self) -> bool:
         """Whether the rule is a mean, with the weights that the teachers were trained with."""
         is_mean = self.method.requirements.predictions == "mean" and not self.follows_majority
-        return is_mean and self.method.weights in CONSTANT_SCHEMES
+        return is_mean and self.method.weighting.is_constant
 
     def _ensemble(self, clients: tuple[str, ...], probs: Float64Array) -> FloatArray:
         return self.method.combine_anchored(self._teachers(clients, probs), self.space)

@@ -56,7 +56,7 @@ from fedkd.aggregation.chunks import iter_chunks
 from fedkd.aggregation.config import AggregationOverride
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.means import mixture
-from fedkd.aggregation.weights import WeightingScheme
+from fedkd.aggregation.weights import WEIGHTINGS, Weighting, WeightingScheme
 from fedkd.config import BaseConfig
 from fedkd.errors import Notice, ScenarioError
 from fedkd.losses.subclass.assignment import SubclassConfig
@@ -278,6 +278,11 @@ class Method(BaseConfig):
         """
         chunks = iter_chunks(predictions, self.weights, normalize=self.normalize_weights)
         return ((probs.swapaxes(0, 1), weights.T) for probs, weights in chunks)
+
+    @property
+    def weighting(self) -> Weighting:
+        """The scheme that ``weights`` names."""
+        return WEIGHTINGS[self.weights]
 
     @property
     def combines_teachers(self) -> bool:

@@ -173,9 +173,9 @@ def released_contents(
             release = ARRAY_RELEASES[kind]
             found.add(release.content)
             # An array with its own description is an extra, such as the class frequencies.
-            extras = {name for name, spec in release.specs.items() if spec.reveals}
-            is_weighted = has_client_weights and "masked" in entry["arrays"]
-            if is_weighted or extras & entry["arrays"].keys():
+            sent = (spec for name, spec in release.specs.items() if name in entry["arrays"])
+            found.update(spec.content for spec in sent if spec.reveals)
+            if has_client_weights and "masked" in entry["arrays"]:
                 found.add("statistics")
         elif entry["arrays"]:
             found.add(sums.get(kind, "statistics"))

@@ -20,6 +20,7 @@ from fedkd._utils.disk import (
 from fedkd._utils.files import write_array
 from fedkd._utils.json_lines import append_jsonl
 from fedkd._utils.shared_weights import unseal
+from fedkd.aggregation.class_sets import stack_coverage
 from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -95,8 +96,8 @@ class PredictionStore(ClassificationStore):
         if "log_odds" in release.arrays:
             log_odds = release.arrays["log_odds"].clip(*np.log([MIN_ODDS, MAX_ODDS]))
             self._write_rows(path.with_name("log_odds.npy"), log_odds.astype(np.float16), row_range)
-        if "class_prior" in release.arrays:
-            write_array(path.with_name("class_prior.npy"), release.arrays["class_prior"])
+        for name in release.arrays.keys() & {"class_prior", "classes"}:
+            write_array(path.with_name(f"{name}.npy"), release.arrays[name])
 
     def count_abstentions(self, client: str) -> int:
         """Count the samples in a client's received chunks that have no prediction."""
@@ -114,13 +115,15 @@ class PredictionStore(ClassificationStore):
             if mask_file.is_file():
                 present[index] &= np.load(mask_file, allow_pickle=False)
 
-        def read(name: str, size: int) -> Float64Array | None:
+        def read(name: str, size: int, default: float = 0) -> Float64Array | None:
             files = [self.folder / client / f"{name}.npy" for client in clients]
             if not any(file.is_file() for file in files):
                 return None
-            return np.array([np.load(f) if f.is_file() else np.zeros(size) for f in files], float)
+            missing = np.full(size, default)
+            return np.array([np.load(f) if f.is_file() else missing for f in files], float)
 
         log_odds = read("log_odds", len(self.public))
+        classes = read("classes", self.num_classes, 1)
         return TeacherPredictions(
             folder=self.folder,
             clients=clients,
@@ -131,6 +134,7 @@ class PredictionStore(ClassificationStore):
             odds=None if log_odds is None else np.exp(log_odds, dtype=np.float32),
             class_counts=read("class_prior", self.num_classes),
             mask=None if present.all() else present,
+            coverage=None if classes is None else stack_coverage(classes),
         )
 
 

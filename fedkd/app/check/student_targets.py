@@ -60,7 +60,7 @@ def _source(scenario: Scenario, method: Method) -> str:
         return "secure aggregate of all teachers' probabilities"
     follow_ups = dict.fromkeys(kind for kind, _ in method.requirements.follow_ups)
     kinds = " and ".join(["probabilities", *follow_ups])
-    extra = ", bias vectors" if method.weights == "bias" else ""
+    extra = ", bias vectors" if method.weighting.uses_bias else ""
     extra += "".join(f", the total of {name}" for name in method.requirements.statistics)
     return f"{kinds} of every teacher{extra}"
 

@@ -16,7 +16,7 @@ from fedkd.app.scenario.paths import relative_path, resolve_paths
 from fedkd.errors import DataError, ScenarioError, is_note, rescope_error_key, use_arguments
 
 if TYPE_CHECKING:
-    from fedkd.app.infer.request import Request
+    from fedkd.app.infer.request import UserRequest
     from fedkd.app.infer.settings import TransferChoice
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.data.bins import Bins
@@ -156,13 +156,13 @@ def init(
     _write_scenario(target, draft, plan, schema_file)
 
 
-def _validate(share: str | None, public: str | None) -> tuple[Request, dict[str, Any]]:
+def _validate(share: str | None, public: str | None) -> tuple[UserRequest, dict[str, Any]]:
     """Return the request of these options, and the table that ``--share`` stands for."""
-    from fedkd.app.infer.request import Request
+    from fedkd.app.infer.request import UserRequest
     from fedkd.federation.privacy.allow_list import shared_entries
 
     limit = {} if share is None else {"privacy": {"allow": list(shared_entries(share, "--share"))}}
-    return Request.of(limit | {"data": {"transfer": {"source": public}}}), limit
+    return UserRequest.of(limit | {"data": {"transfer": {"source": public}}}), limit
 
 
 def _read_bins(text: str | None) -> int | Bins | None:
@@ -221,7 +221,7 @@ def _init_topics(settings: dict[str, Any], transfer: TransferChoice, target: Pat
 
 @contextmanager
 def _drafted_schema(
-    request: Request,
+    request: UserRequest,
     profile: DataProfile,
     tables: Sequence[Columns],
     target: Path,

@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import Any
 
 from fedkd.app.infer.inheritance import NO_PARENT, Inheritance
-from fedkd.app.infer.request import Request
+from fedkd.app.infer.request import UserRequest
 from fedkd.app.infer.settings import (
     classifier_settings,
     draft_data_schema,
@@ -62,7 +62,7 @@ class InferredScenario:
 
 
 def infer_scenario(
-    request: Request,
+    request: UserRequest,
     sites: Sequence[SiteData],
     given: ColumnRoles,
     schema: DataSchema | None,
@@ -223,7 +223,7 @@ def tensor_scenario(
 
 
 def topic_scenario(
-    request: Request, sites: Sequence[SiteData], given: ColumnRoles, num_topics: int
+    request: UserRequest, sites: Sequence[SiteData], given: ColumnRoles, num_topics: int
 ) -> InferredScenario:
     """Return the scenario that finds topics.
 

@@ -14,7 +14,7 @@ from fedkd.federation.privacy.config import PrivacyConfig
 
 
 @dataclass(frozen=True)
-class Request:
+class UserRequest:
     """The user's settings, as far as the choices in :mod:`.settings` depend on them.
 
     Attributes:

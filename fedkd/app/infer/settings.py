@@ -10,7 +10,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from fedkd.app.infer.request import Request
+from fedkd.app.infer.request import UserRequest
 from fedkd.app.scenario.paths import Table, relative_path
 from fedkd.data.config import DEFAULT_NUM_SAMPLED
 from fedkd.data.roles.data_profile import ColumnRoles, Columns, DataProfile
@@ -53,7 +53,11 @@ class TransferChoice:
 
 
 def draft_data_schema(
-    profile: DataProfile, tables: Sequence[Columns], request: Request, *, has_backbone: bool = False
+    profile: DataProfile,
+    tables: Sequence[Columns],
+    request: UserRequest,
+    *,
+    has_backbone: bool = False,
 ) -> DataSchema | None:
     """Draft the schema of tables or images from the private data, unless public samples give it.
 
@@ -90,7 +94,7 @@ def violates_schema(schema: DataSchema, profile: DataProfile, tables: Sequence[C
 
 
 def classifier_settings(
-    request: Request,
+    request: UserRequest,
     profile: DataProfile,
     order: Mapping[str, Decimal] | None,
     clients: Table,
@@ -185,7 +189,7 @@ def column_settings(roles: ColumnRoles, input_type: str, *, lists_inputs: bool) 
 
 
 def topic_settings(
-    request: Request, roles: ColumnRoles, num_topics: int, clients: Table
+    request: UserRequest, roles: ColumnRoles, num_topics: int, clients: Table
 ) -> dict[str, Any]:
     """Return the tables of a topic scenario, without its name and ``data.source``.
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeGuard
 
 from fedkd._utils.user_code import short_name
+from fedkd.aggregation.weights import WEIGHTINGS
 from fedkd.app.prepare.coverage_check import check_federation
 from fedkd.app.prepare.folds import assign_client_folds
 from fedkd.app.prepare.forecast.client_policies import (
@@ -545,7 +546,7 @@ def _check_pretrained(
     """Check the sizes and predictions of the pretrained teachers, and return any warnings."""
     pretrained = [teacher for teacher in teachers if isinstance(teacher, PretrainedTeacher)]
     secagg = scenario.plan.secure_sum
-    by_size = secagg is not None and secagg.weighting.weights == "size"
+    by_size = secagg is not None and WEIGHTINGS[secagg.weighting.weights].uses_sizes
     if by_size and any(t.num_train_samples is None for t in pretrained):
         raise ModelError(
             "Size-weighted secure aggregation requires $key for every pretrained teacher.",

@@ -42,7 +42,7 @@ def _check_methods(scenario: ClassificationTables, algorithm: Algorithm) -> None
         if needs.follow_ups or needs.statistics or not needs.one_output_per_class:
             key = "name"
         elif has_each_client:
-            key = "weights" if method.weights == "bias" else ""
+            key = "weights" if method.weighting.uses_bias else ""
         else:
             key = "name" if needs.predictions == "individual" else ""
         if key:

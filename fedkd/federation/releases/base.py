@@ -67,6 +67,7 @@ class ArraySpec:
         protected_by: The types of mechanism that allow this array, if fewer than for its release.
         is_optional: Whether a client may omit the array.
         reveals: What an optional array adds to the description of its release.
+        content: What a run's summary calls such an array.
     """
 
     dtypes: tuple[str, ...]
@@ -75,6 +76,7 @@ class ArraySpec:
     protected_by: Protections = ANY_PROTECTION
     is_optional: bool = False
     reveals: str = ""
+    content: Content = "statistics"
 
 
 class ArrayRelease(Declaration):

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import ClassVar
 
+from fedkd.errors import ReleaseError
 from fedkd.federation.protocol.encoding import check_quantized, is_quantized, prediction_mask
 from fedkd.federation.releases.base import (
     FLOATS,
@@ -23,7 +24,7 @@ class Probabilities(ArrayRelease):
     """Class probabilities, where an all-zero row marks a missing prediction.
 
     They may be quantized as described in :mod:`fedkd.federation.protocol.encoding`. The optional
-    arrays are for instance weights. DP does not cover them.
+    arrays are for merging different classes, and for instance weights. DP does not cover them.
     """
 
     kind = "probabilities"
@@ -32,6 +33,14 @@ class Probabilities(ArrayRelease):
     protected_by = frozenset({None, "heuristic", "dp-training", "noisy-labels"})
     specs: Mapping[str, ArraySpec] = {
         "probs": _PROBS,
+        "classes": ArraySpec(
+            ("uint8",),
+            ("num_classes",),
+            protected_by=WITHOUT_MECHANISM,
+            is_optional=True,
+            reveals="which classes the teacher has",
+            content="probabilities",  # It lists the columns that a teacher has any of.
+        ),
         "class_prior": ArraySpec(
             FLOATS,
             ("num_classes",),
@@ -62,6 +71,8 @@ class Probabilities(ArrayRelease):
     def check_values(self, arrays: Arrays) -> None:
         """Raise ``ReleaseError`` unless every row with a prediction encodes a distribution."""
         probs = arrays["probs"]
+        if "classes" in arrays and arrays["classes"].max() != 1:
+            raise ReleaseError("$key must mark at least one class with 1.", key="classes")
         if is_quantized(arrays):
             check_quantized(arrays, self.sizes["num_classes"])
         super().check_values({**arrays, "probs": probs[prediction_mask(probs)]})
@@ -118,7 +129,7 @@ class Masked(ArrayRelease):
 
 
 class MaskedPredictions(ArrayRelease):
-    """Weighted class probabilities in fixed point, with the weight in an additional column."""
+    """Weighted class probabilities in fixed point, and a column each for weight and coverage."""
 
     kind = "masked"
     content = "probabilities"

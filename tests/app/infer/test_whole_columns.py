@@ -10,7 +10,7 @@ import pytest
 
 import fedkd
 from fedkd.app.infer.fit_scenario import infer_scenario
-from fedkd.app.infer.request import Request
+from fedkd.app.infer.request import UserRequest
 from fedkd.columns import strings
 from fedkd.columns.cells import pack_cells
 from fedkd.data.config import DataConfig, LabelsConfig
@@ -40,7 +40,9 @@ def infer(tmp_path, monkeypatch):
     def infer(sites, label="label", text=None, bins=None):
         parts = read_sites(sites, {"label_column": label}).clients
         roles = ColumnRoles(text, label, "")
-        return infer_scenario(Request(), parts, roles, None, bins, labels={}, keeps_constants=False)
+        return infer_scenario(
+            UserRequest(), parts, roles, None, bins, labels={}, keeps_constants=False
+        )
 
     return infer
 

@@ -105,7 +105,7 @@ def prediction_bytes(
     total = 0
     for size, count in _chunk_sizes(num_samples, chunk_size).items():
         if masked:
-            total += count * release_bytes(MaskedPredictions(width=num_classes + 1).zeros(size))
+            total += count * release_bytes(MaskedPredictions(width=num_classes + 2).zeros(size))
         else:
             arrays = encode(np.zeros((size, num_classes)), release.encoding, release.top_k)
             total += count * release_bytes(arrays)
@@ -118,6 +118,7 @@ def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -
     total = 0
     for size, count in _chunk_sizes(num_samples, chunk_size).items():
         arrays = Probabilities(num_classes=num_classes).zeros(size)
+        del arrays["classes"]  # The frequencies take their place.
         arrays["class_prior"] = arrays["class_prior"].astype(np.float32)
         total += count * (release_bytes(arrays) - release_bytes({"probs": arrays["probs"]}))
     return total

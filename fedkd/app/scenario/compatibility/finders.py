@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from fedkd.aggregation.weights import CONSTANT_SCHEMES
 from fedkd.app.scenario.compatibility.base import Finder, Settings, Use
 from fedkd.app.scenario.generators import input_type
 from fedkd.app.scenario.sections import ClassificationTables
@@ -150,7 +149,7 @@ def unprotected_statistics(settings: Settings) -> Iterator[Use]:
 def masked_confidence_weights(settings: Settings) -> Iterator[Use]:
     """Find the teacher weights that depend on predictions, if the server only sees their sum."""
     if settings.privacy.secure_aggregation:
-        find = methods(lambda method: method.weights not in CONSTANT_SCHEMES, "weights")
+        find = methods(lambda method: not method.weighting.is_constant, "weights")
         yield from find(settings)
 
 
