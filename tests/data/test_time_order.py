@@ -10,11 +10,12 @@ from fedkd.data.checks.row_order import is_in_time_order
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.samples import Samples
+from fedkd.data.schema import DataSchema
 from fedkd.data.split.federated_data import split_federation
 from fedkd.data.split.holdout import add_test_splits
 from fedkd.data.split.keys import derive_keys, split_keys
 from fedkd.data.types.array import Arrays
-from fedkd.data.types.text import Texts
+from fedkd.data.types.table import TableRows
 from fedkd.generators.perturbation import Perturbation
 from fedkd.pipeline.local_data import LocalData
 from tests.errors import codes
@@ -43,8 +44,29 @@ def test_a_column_of_timestamps_does_not_hide_a_recording():
         assert is_in_time_order(Samples.of(np.c_[ticks, DRIFTING], LABELS))
 
 
-def test_runs_of_labels_or_similar_neighbors_suffice():
-    assert is_in_time_order(Samples.of([f"message {row}" for row in range(300)], LABELS))
+def dated(features, days):
+    columns = {f"x{index}": cells for index, cells in enumerate(features.T)} | {"seen": days}
+    fields = [
+        {"name": name, "type": "datetime" if name == "seen" else "number"} for name in columns
+    ]
+    return TableRows.from_arrays(columns, DataSchema.from_dict({"fields": fields}))
+
+
+@pytest.mark.parametrize("days", [np.arange(300) / 24, EPISODE * 1.0], ids=["hours", "days"])
+def test_shuffled_recordings_are_kept_whole_by_their_dates(days):
+    order = np.random.default_rng(1).permutation(300)
+    keys = split_keys(Samples.of(dated(DRIFTING, days), LABELS).select(order))
+    assert len(set(keys)) >= 7 and len(set(zip(EPISODE[order], keys, strict=True))) == 20
+
+
+def test_unrelated_dates_make_no_time_series_of_a_sorted_table():
+    x, y = load_breast_cancer(return_X_y=True)
+    order = x[:, 0].argsort()
+    days = np.random.default_rng(1).choice([*range(10), np.nan], len(y))
+    assert split_keys(Samples.of(dated(x[order], days), y[order])) == ()
+
+
+def test_similar_neighbors_suffice():
     assert is_in_time_order(Samples.of(DRIFTING, RNG.integers(2, size=300)))
 
 
@@ -78,8 +100,8 @@ def test_a_table_sorted_by_a_category_is_no_time_series():
 def test_sites_may_each_be_sorted_by_class():
     labels = np.arange(600) // 30 % 2
     sites = tuple(str(row // 60) for row in range(600))
-    texts = Texts(f"message {row}" for row in range(600))
-    assert split_keys(Samples(texts, labels, sites)) == ()
+    rows = np.random.default_rng(1).normal(size=(600, 5)) + labels[:, None]
+    assert split_keys(Samples(rows, labels, sites)) == ()
 
 
 def cuts(keys):
@@ -98,15 +120,15 @@ def test_blocks_end_between_recordings_also_once_the_test_rows_are_gone():
     assert not splits["train"].group and not splits["test"].group
 
 
-def test_a_stock_phrase_does_not_join_all_blocks():
-    texts = ["ok" if row % 5 == 0 else f"message {row}" for row in range(300)]
-    (keys,) = derive_keys([Samples.of(texts, LABELS)])
-    assert len(set(keys.values)) >= 7
+def test_a_recurring_sample_does_not_join_all_blocks():
+    rows = np.where(np.arange(300)[:, None] % 15 == 7, 0, DRIFTING)
+    (keys,) = derive_keys([Samples.of(Arrays(rows), LABELS)])
+    assert keys.num_blocks and keys.num_copies == 20 and 7 <= len(set(keys.values)) <= 20
 
 
-def test_texts_are_validated_on_all_runs_since_those_may_be_topics():
+def test_texts_that_are_grouped_by_topic_are_no_time_series():
     samples = Samples.of([f"message {row}" for row in range(300)], LABELS)
-    assert derive_keys([samples])[0].num_blocks and split_keys(samples) == ()
+    assert derive_keys([samples])[0].num_blocks == 0 and split_keys(samples) == ()
 
 
 @pytest.mark.parametrize("seed", range(4))

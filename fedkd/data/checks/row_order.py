@@ -36,15 +36,15 @@ def is_in_time_order(samples: Samples, rows: Int64Array | None = None) -> bool:
 
     Args:
         samples: Labeled samples in their stored order.
-        rows: The ascending indices of one site's samples. By default, all are from one site.
+        rows: The indices of one site's samples, in the order to test. By default, all as stored.
     """
     rows = np.arange(len(samples)) if rows is None else rows
-    if len(rows) <= MIN_PAIRS:
-        return False
     inputs = samples.inputs
+    # Texts could only show it in runs of labels, which a file that is grouped by topic has too.
+    if len(rows) <= MIN_PAIRS or inputs[:1].as_text():
+        return False
     is_numeric = inputs.name in ("table", "array")
-    is_cheap = is_numeric or inputs[:1].as_text()
-    rows = rows[_stretches(len(rows), MAX_STRETCHES if is_cheap else MAX_DECODED_STRETCHES)]
+    rows = rows[_stretches(len(rows), MAX_STRETCHES if is_numeric else MAX_DECODED_STRETCHES)]
     label = samples.label[rows] - samples.label.min()  # Unlabeled samples have -1.
     strata = np.zeros(len(rows), np.int64)
     if not is_numeric and _change_ratio(label, strata, np.diff(strata) == 0) > MAX_RUN_CHANGES:
@@ -60,12 +60,7 @@ def is_in_time_order(samples: Samples, rows: Int64Array | None = None) -> bool:
 
 
 def rank_features(inputs: Inputs) -> Int64Array:
-    """Return the ranks of features that neighbors would share, shape (num_samples, dim).
-
-    Texts have none.
-    """
-    if inputs[:1].as_text():
-        return np.empty((len(inputs), 0), np.int64)
+    """Return the ranks of features that neighbors would share, shape (num_samples, dim)."""
     vectors: AnyArray
     if isinstance(inputs, Arrays) and inputs.values.ndim >= 3:
         # Successive windows differ in phase, but not in each channel's level and amplitude.

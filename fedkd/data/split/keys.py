@@ -9,7 +9,7 @@ Since one sample can change the keys of others, nothing that DP protects may dep
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 
 import numpy as np
 
@@ -50,9 +50,7 @@ def split_keys(samples: Samples) -> tuple[str, ...]:
 
 
 def _shared_keys(samples: Samples) -> tuple[str, ...]:
-    # Texts show time order only in runs of labels, as a file that is grouped by topic does too.
-    # Validation on whole topics would stop training before the model had learned any of them.
-    (keys,) = derive_keys([samples], with_blocks=not samples.inputs[:1].as_text())
+    (keys,) = derive_keys([samples])
     return keys.values if keys.num_copies or keys.num_blocks else ()
 
 
@@ -60,13 +58,12 @@ def _shared_keys(samples: Samples) -> tuple[str, ...]:
 _cached_keys = SizedCache(_shared_keys, lambda keys: len(keys) + 100, MAX_CACHED_KEYS, key=digest)
 
 
-def derive_keys(parts: Sequence[Samples], *, with_blocks: bool = True) -> list[SplitKeys]:
+def derive_keys(parts: Sequence[Samples]) -> list[SplitKeys]:
     """Return the keys of several datasets, which are equal for copies in different ones.
 
     Args:
         parts: Labeled samples in their stored order. Each domain of a dataset is a site, which may
             be in time order. If there are groups, they are the keys.
-        with_blocks: Whether to keep neighbors in time together, and not only copies.
     """
     if any(part.group for part in parts):
         return [SplitKeys(part.group or part.record_keys) for part in parts]
@@ -75,7 +72,7 @@ def derive_keys(parts: Sequence[Samples], *, with_blocks: bool = True) -> list[S
     blocks = np.arange(len(records))
     ends = np.cumsum([len(part) for part in parts])
     num_blocks = [0] * len(parts)
-    for index, part in enumerate(parts if with_blocks else ()):
+    for index, part in enumerate(parts):
         for rows in ordered_sites(part):
             own = cut_blocks(part.inputs[rows], part.label[rows])
             firsts = rows[np.unique(own, return_index=True)[1]]
@@ -132,8 +129,19 @@ def site_rows(samples: Samples) -> list[Int64Array]:
 
 
 def ordered_sites(samples: Samples) -> Iterator[Int64Array]:
-    """Yield those of the :func:`site_rows` whose samples are in time order."""
-    return (rows for rows in site_rows(samples) if is_in_time_order(samples, rows))
+    """Yield the indices of each site that is a time series, in the order of time."""
+    for rows in site_rows(samples):
+        orders = _candidate_orders(samples, rows)
+        yield from islice((order for order in orders if is_in_time_order(samples, order)), 1)
+
+
+def _candidate_orders(samples: Samples, rows: Int64Array) -> Iterator[Int64Array]:
+    """Yield a site's rows as they are stored, and then those with a date in each column's order."""
+    yield rows
+    for days in samples.inputs.dates().values() if isinstance(samples.inputs, TableRows) else ():
+        # Unless shuffled, the rows of one day would be alike in whatever the file is sorted by.
+        dated = np.random.default_rng(0).permutation(rows[np.isfinite(days[rows])])
+        yield dated[np.argsort(days[dated], kind="stable")]
 
 
 def join(first: Int64Array, second: Int64Array) -> Int64Array:
