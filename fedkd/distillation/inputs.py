@@ -37,7 +37,7 @@ from fedkd.data.types.python_samples import (
 )
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows, infer_schema
-from fedkd.data.types.text import Texts, is_pair
+from fedkd.data.types.text import TextPairs, Texts, is_pair
 from fedkd.data.types.vector_cells import refuse_vector_cells
 from fedkd.errors import ArgumentError, DataError
 
@@ -137,6 +137,8 @@ def read_typed(
         key: Name of the argument, for errors.
         accepted: The model's input types, if it is chosen. They say whether arrays are images.
     """
+    if isinstance(data, Texts | TextPairs):
+        data = data.without_html()
     if isinstance(data, Inputs):
         return data, InputSpec.of(data, columns)
     samples = read_inputs(data, columns, key)
@@ -158,7 +160,7 @@ def read_typed(
         inputs = _apply_schema(inputs, infer_schema([inputs]), key)
     if has_names:  # not the schema's names, which differ for one column of vectors
         return inputs, InputSpec(inputs.name, columns, inputs.schema)
-    return inputs, InputSpec.of(inputs, columns)
+    return read_typed(inputs, columns, key)
 
 
 def _are_categories(frame: Any, columns: Sequence[str]) -> bool:

@@ -35,9 +35,10 @@ def test_two_letter_words_are_kept():
     assert read("The EU, law and X", min_word_length=3).words == [["law"]]
 
 
-def test_links_and_tags_are_not_words_but_stay_in_the_text():
+def test_links_are_not_words_but_stay_in_the_text_unlike_tags():
     text = "<b>Fish</b> &amp; chips: https://example.org/menu"
-    assert (read(text).texts, read(text).words) == ([text], [["fish", "chips"]])
+    assert read(text).texts == ["Fish & chips: https://example.org/menu"]
+    assert read(text).words == [["fish", "chips"]]
 
 
 def test_preprocessed_words_are_taken_as_they_are():

@@ -214,12 +214,13 @@ def _describe_generations(
         return None
     found: dict[str, set[str]] = {kind: set() for kind in _KINDS}
     copies: Counter[str] = Counter()
+    spec = replace(parent.spec, literal=False)  # Texts in HTML must match the child's.
     for file in (*files, *sorted(run.server.glob("*.jsonl"))):
         data = load_dataset(file)
         is_held_out = np.zeros(len(data["inputs"]), bool)
         if finds_validation and file in files:
             _mark_held_out(file.parent, is_held_out)
-        samples = _identify(data["inputs"], data.get("group", ()), parent.spec, copies)
+        samples = _identify(data["inputs"], data.get("group", ()), spec, copies)
         for names, is_spared in zip(samples, is_held_out, strict=True):
             found["used"].update(names)
             found["trained"].update(() if is_spared else names)
@@ -227,7 +228,7 @@ def _describe_generations(
         samples = _identify(test.inputs, test.group, parent.spec, copies)
         found["tested"].update(name for names in samples for name in names)
     own = {kind: sorted(names) for kind, names in found.items()}
-    return [{"inputs": asdict(parent.spec), **own}, *earlier]
+    return [{"inputs": asdict(spec), **own}, *earlier]
 
 
 def _mark_held_out(folder: Path, mask: BoolArray) -> None:

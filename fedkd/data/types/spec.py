@@ -31,11 +31,23 @@ SPEC_FILE = "inputs.json"
 
 @dataclass(frozen=True)
 class InputSpec:
-    """An input type, the columns to read it from (by default the type's choice) and its schema."""
+    """The inputs that a model or a federation expects.
+
+    Attributes:
+        input_type: The name of their type.
+        columns: The columns to read them from. By default, the type chooses.
+        schema: The structure that all samples share.
+        literal: Whether to read what is stored instead of what it shows, such as the markup of
+            HTML. Models up to fedkd 0.13 were trained that way.
+    """
 
     input_type: str = "text"
     columns: Sequence[str] = ()
     schema: Schema = field(default_factory=dict)
+    literal: bool = False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update({"literal": True} | state)
 
     @classmethod
     def of(cls, inputs: Inputs, columns: Sequence[str] = ()) -> InputSpec:
@@ -56,12 +68,15 @@ class InputSpec:
             is_run = (run / "federation.json").is_file()
             if text := read_text_or_none(run / "scenario.toml") if is_run else None:
                 column = tomllib.loads(text).get("data", {}).get("text_column")
-                return cls(columns=(column,) if column else ())
-        return cls()
+                return cls(columns=(column,) if column else (), literal=True)
+        return cls(literal=True)
 
     @classmethod
     def _parse(cls, content: dict[str, Any]) -> InputSpec:
-        return cls(content["input_type"], list(content["columns"]), dict(content["schema"]))
+        literal = bool(content.get("literal", True))
+        return cls(
+            content["input_type"], list(content["columns"]), dict(content["schema"]), literal
+        )
 
     def save(self, folder: Path) -> None:
         """Write the specification to a student's directory."""
@@ -86,6 +101,8 @@ class InputSpec:
         if inputs.name != self.input_type:
             message = f"{origin} has $value inputs instead of {self.input_type!r}. Check $key."
             raise DataError(message, key="data.input_type", value=inputs.name)
+        if isinstance(inputs, Texts | TextPairs) and not self.literal:
+            return inputs.without_html()
         return inputs.conform(self.schema, origin) if self.schema else inputs
 
     def read(self, data: Any, key: str) -> Inputs:

@@ -62,12 +62,12 @@ def write_dataset(
     Args:
         path: The file of rows. Inputs other than texts go into an ``.inputs`` file next to it.
         inputs: The samples.
-        keys: One string per sample to store instead of its content key, or instead of its text.
+        keys: One string per sample to store instead of its content key.
         compact: Whether to store a table in float32 if that changes no number. It is then copied
             when it is loaded, instead of being mapped into memory.
         **columns: Further columns, such as ``label``, with one value per sample.
     """
-    is_text = type(inputs) is Texts
+    is_text = type(inputs) is Texts and (not keys or tuple(keys) == inputs)
     if not is_text:
         with atomic_open(path.with_suffix(INPUTS_SUFFIX)) as file:
             if type(inputs) is TableRows:

@@ -11,7 +11,7 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentTypeError, DataError
-from fedkd.text import detokenize, normalize_text, split_words, to_text
+from fedkd.text import detokenize, html_to_text, normalize_text, split_words, to_text
 
 
 class _TextInputs(tuple[Any, ...], Inputs):
@@ -80,6 +80,10 @@ class Texts(_TextInputs):
                 )
         return cls(map(str, data))
 
+    def without_html(self) -> Self:
+        """Replace each text in HTML with the text that it shows."""
+        return type(self)(map(html_to_text, self)) if any("<" in text for text in self) else self
+
     def as_text(self) -> Sequence[str]:
         """Return the texts, which are also their own content keys."""
         return self
@@ -124,6 +128,10 @@ class TextPairs(_TextInputs):
                 kinds = [type(cell).__name__ for cell in pair] if is_row else type(pair).__name__
                 raise ArgumentTypeError(message, key=f"{origin}[{index}]", value=kinds)
         return cls((str(first), str(second)) for first, second in data)
+
+    def without_html(self) -> Self:
+        """Replace each text in HTML with the text that it shows."""
+        return type(self)((html_to_text(first), html_to_text(second)) for first, second in self)
 
     def as_text(self) -> Sequence[str]:
         """Join each pair with BERT's separator."""

@@ -15,7 +15,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.models.bow.terms import common_terms, merge_copies
 from fedkd.models.coverage.suggestion import MULTILINGUAL
-from fedkd.text import HTML_TAG, find_words
+from fedkd.text import HTML_TAG, find_words, html_to_text
 from fedkd.topics.config import PreprocessingConfig
 
 # Splitting "won't" at its apostrophe would leave "won", which is also a real word. Contractions are
@@ -58,7 +58,7 @@ class Documents:
     def read(
         cls, inputs: Sequence[Any], settings: PreprocessingConfig, people: Sequence[str] = ()
     ) -> Self:
-        """Remove the boilerplate of one party's raw texts, and split the rest into words.
+        """Remove the HTML and boilerplate of one party's raw texts, and split the rest into words.
 
         A preprocessed document is a pair of its text and words, and is taken as it is.
         """
@@ -104,11 +104,11 @@ def _read_documents(
         counts.update(tokens)
         return list(filter(None, map(kept, tokens)))
 
-    separated = separate_boilerplate(raw_texts(inputs), people)
+    separated = separate_boilerplate(list(map(html_to_text, raw_texts(inputs))), people)
     texts = []
     words = []
     for item, (content, _) in zip(inputs, separated, strict=True):
-        texts.append(content if isinstance(item, str) else item[0])
+        texts.append(content if isinstance(item, str) else html_to_text(item[0]))
         words.append(split(content) if isinstance(item, str) else item[1].split())
     boilerplate = tuple(text.boilerplate for text in separated)
     token_counts = {token: count for token, count in counts.items() if _is_word(token, 1)}
@@ -177,7 +177,7 @@ def check_stop_words(
     unfiltered = []
     for name, texts in sources.items():
         sampled = [t for t in texts[:: len(texts) // MAX_CHECKED_TEXTS + 1] if isinstance(t, str)]
-        counts = Counter(chain.from_iterable(map(find_words, sampled)))
+        counts = Counter(chain.from_iterable(map(find_words, map(html_to_text, sampled))))
         words = {word: count for word, count in counts.items() if _is_word(word, min_length)}
         num_words = sum(words.values())
         num_matches = sum(words.get(word, 0) for word in stop_words)

@@ -8,7 +8,9 @@ from PIL import Image
 
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.sample_keys import read_samples
+from fedkd.data.types.storage import load_dataset, read_keys
 from fedkd.federation.deployment_settings import read_client_settings
+from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews, reviews, write_csv
 from tests.errors import run_cli
 
@@ -45,3 +47,14 @@ def test_image_is_named_by_its_file(client):
     shutil.copy(*files)
     configure(client, data={"path": "photos", "input_type": "image"})
     assert read_samples(client, load_settings(client)).places == list(map(str, files))
+
+
+@pytest.mark.slow
+def test_texts_in_html_are_trained_on_as_text_but_known_to_the_budget_as_they_are_stored(client):
+    rows = reviews(50, "a")
+    pages = [f"<p>{text}</p>" for text, _ in rows]
+    write_csv(client / "private.csv", [(f"<p>{text}</p>", label) for text, label in rows])
+    approve(client, job := submit(client.parents[1]))
+    stored = client / "state" / job.id / "0/private.jsonl"
+    assert list(load_dataset(stored)["inputs"]) == [text for text, _ in rows]
+    assert read_keys(stored) == pages == read_samples(client, load_settings(client)).keys[:50]
