@@ -6,10 +6,16 @@ from datetime import date
 OFFICE = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
 
 
-def write_workbook(file, hidden=(), **sheets):
+class Xml(str):
+    """A cell, written as it is."""
+
+
+def write_workbook(file, hidden=(), merged=(), settings="", **sheets):
     """Write the few parts of a workbook that hold its cells. Style 1 is a date."""
 
     def cell(value):
+        if isinstance(value, Xml):
+            return value
         if isinstance(value, date):
             return f'<c s="1"><v>{(value - date(1899, 12, 30)).days}</v></c>'
         if isinstance(value, str) and value:
@@ -23,9 +29,10 @@ def write_workbook(file, hidden=(), **sheets):
 
     states = {name: "hidden" if name in hidden else "visible" for name in sheets}
     listed = "".join(f'<sheet name="{n}" state="{s}" r:id="{n}"/>' for n, s in states.items())
+    book = f"<sheets>{listed}</sheets>{settings}"
     parts = {
         "_rels/.rels": relationships("officeDocument", {"book": "xl/workbook.xml"}),
-        "xl/workbook.xml": f'<workbook xmlns:r="{OFFICE}"><sheets>{listed}</sheets></workbook>',
+        "xl/workbook.xml": f'<workbook xmlns:r="{OFFICE}">{book}</workbook>',
         "xl/_rels/workbook.xml.rels": relationships(
             "worksheet", {name: f"worksheets/{name}.xml" for name in sheets}
         ),
@@ -33,7 +40,9 @@ def write_workbook(file, hidden=(), **sheets):
     }
     for name, rows in sheets.items():
         data = "".join(f"<row>{''.join(map(cell, row))}</row>" for row in rows)
-        parts[f"xl/worksheets/{name}.xml"] = f"<worksheet><sheetData>{data}</sheetData></worksheet>"
+        ranges = "".join(f'<mergeCell ref="{cells}"/>' for cells in merged)
+        content = f"<sheetData>{data}</sheetData><mergeCells>{ranges}</mergeCells>"
+        parts[f"xl/worksheets/{name}.xml"] = f"<worksheet>{content}</worksheet>"
     with zipfile.ZipFile(file, "w") as archive:
         for name, text in parts.items():
             archive.writestr(name, text)

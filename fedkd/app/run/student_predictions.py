@@ -213,6 +213,7 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
             on_bad_rows="drop",
             counts_blank_rows=True,
             keeps_half_pairs=True,
+            literal=spec.literal,
         )
     )
     if kind.name == "image":

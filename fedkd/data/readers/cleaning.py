@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 from decimal import Decimal
 from itertools import compress
+from statistics import multimode
+from typing import Any
 
 import numpy as np
 
@@ -16,10 +18,10 @@ from fedkd.columns.cells import Cells, Coded, to_cells
 from fedkd.columns.people import MIN_COUNT
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.images import apply_image_schema
-from fedkd.data.readers.tables import INPUT_ROLE, ColumnNames, RawTable, Table
+from fedkd.data.readers.tables import INPUT_ROLE, TIED_VOTES, ColumnNames, RawTable, Table
 from fedkd.data.samples import MAX_LISTED, format_truncated
 from fedkd.data.schema import DataSchema, apply_schema
-from fedkd.data.schema.cells import is_missing, strip_limit
+from fedkd.data.schema.cells import NamedNumber, is_missing, strip_limit
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
@@ -101,7 +103,7 @@ def clean_tables(
             noun = "row" if len(rows) == 1 else "rows"
             numbers = format_truncated(rows)
             problem = f"{len(rows)} {noun} of {origins[split]} with {reason} ({noun} {numbers})"
-            problems.append(problem)
+            problems += [] if reason == TIED_VOTES else [problem]
             shareable = f"Unlabeled or invalid rows were dropped. {SEE_CHECK}"
             warnings.append(
                 Notice(
@@ -183,6 +185,8 @@ def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Floa
 
 
 def _number_or_nan(cell: object) -> float:
+    if isinstance(cell, NamedNumber):
+        return cell.number
     with suppress(TypeError, ValueError):
         return to_number(strip_limit(to_text(cell)))
     return math.nan
@@ -281,10 +285,23 @@ def to_class_name(value: object) -> str:
 
 
 def to_label(value: object) -> str:
-    """Like :func:`to_class_name`, but unwrap a list of one label. Other lists give ""."""
+    """Like :func:`to_class_name`, but unwrap a list of one label, or take the majority of votes.
+
+    Example:
+        >>> to_label(["b", "a", "b"]), to_label(["a"]), to_label(["a", "b"]), to_label([0, 1, 0])
+        ('b', 'a', '', '')
+    """
     if isinstance(value, list):
-        value = value[0] if len(value) == 1 else None
+        winners = multimode(value) if are_votes(value) else value
+        value = winners[0] if len(winners) == 1 else None
     return to_class_name(value)
+
+
+def are_votes(cell: object) -> bool:
+    """Return whether a cell is a list that repeats a name, which no set of labels does."""
+    if not (isinstance(cell, list) and all(isinstance(item, str) for item in cell)):
+        return False
+    return len(set(cell)) < len(cell)
 
 
 def sort_class_names(names: Iterable[str]) -> tuple[str, ...]:
@@ -325,7 +342,9 @@ def _clean(
             unknown = f"the label {label!r}, which is not one of {format_truncated(declared)}"
             errors[row] = unknown if label else missing
             cell = raw.values["label"][row]
-            if isinstance(cell, list) and len(cell) > 1:
+            if are_votes(cell):
+                errors[row] = unknown if label else TIED_VOTES
+            elif isinstance(cell, list) and len(cell) > 1:
                 errors[row] = "several labels, which need a reduction as in examples/multi_label.py"
     groups = _column(raw.values.get("group", ()), "group", origin, to_class_name)
     for row in compress(range(len(groups)), map({"", *NA_MARKERS}.__contains__, groups)):
@@ -355,18 +374,32 @@ def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:
     if raw.inputs is not None:
         return raw
     if "text" not in raw.values:
-        roles = (role for role in raw.values if role.startswith(INPUT_ROLE))
-        cells = {role.removeprefix(INPUT_ROLE): raw.values[role] for role in roles}
+        cells = _input_columns(raw.values)
         kind = get_input_type(columns.input_type or "text")
         try:
             if kind is TableRows and not columns.infer_types:
-                return replace(raw, inputs=TableRows.from_columns(cells, origin, None, infer=False))
+                return replace(raw, inputs=_untyped_rows(raw, origin))
             return replace(raw, inputs=kind.from_columns(cells, origin, raw.root))
         except TypeError as error:
             message = f"The columns $value of {origin} are not {kind.name!r} inputs ({error})."
             raise DataError(message, key="data.input_columns", value=list(cells)) from error
     texts = _column(raw.values["text"], "text", origin)
     return replace(raw, inputs=Texts(texts))
+
+
+def _input_columns(values: Mapping[str, Sequence[Any]]) -> dict[str, Sequence[Any]]:
+    roles = (role for role in values if role.startswith(INPUT_ROLE))
+    return {role.removeprefix(INPUT_ROLE): values[role] for role in roles}
+
+
+def _untyped_rows(raw: RawTable, origin: str) -> TableRows:
+    """Return rows whose shown cells a schema will read, and whose stored cells give their keys."""
+    rows = TableRows.from_columns(_input_columns(raw.values), origin, None, infer=False)
+    if not raw.literal_values:
+        return rows
+    stored = _input_columns({**raw.values, **raw.literal_values})
+    keyed = TableRows.from_columns(stored, origin, None, infer=False)
+    return replace(keyed, raw_cells=rows.raw_cells)
 
 
 def _column(

@@ -34,6 +34,7 @@ def conform_sources(
     spec: InputSpec | None = None,
     *,
     test_split: str = "test",
+    uses_dp: bool = False,
 ) -> list[Source]:
     """Give the table rows of all sources the same columns and types. Other inputs are unchanged.
 
@@ -43,6 +44,7 @@ def conform_sources(
         spec: Inputs to match. By default, those of ``data.schema``, or else the columns of all
             training files with inferred types.
         test_split: The split that is only scored, and therefore not repaired.
+        uses_dp: Whether no row may affect how another one is read.
 
     Returns:
         The sources. The first has the warnings about all columns that are not read literally.
@@ -72,10 +74,12 @@ def conform_sources(
                     repair=data.repairs_cells,
                     is_test=split == test_split,
                     row_numbers=table.row_numbers,
+                    infer_dates=not uses_dp,
                 )
                 if split != test_split and any(notice.code in REPAIR_CODES for notice in found):
                     # Some of these rows may yet be held out, or be in a fold that is tested.
-                    rows = replace(rows, unrepaired=table.inputs.apply(schema)[0])
+                    unrepaired, _ = table.inputs.apply(schema, infer_dates=not uses_dp)
+                    rows = replace(rows, unrepaired=unrepaired)
                 extra = {n.details["column"]: n for n in found if n.code == "schema_extra"}
                 repeated = {extra[name] for name in ignored.intersection(extra)}
                 notices[split] += (notice for notice in found if notice not in repeated)
@@ -102,6 +106,7 @@ def validate_cells(
     repair: bool,
     is_test: bool,
     row_numbers: Sequence[int] = (),
+    infer_dates: bool = False,
 ) -> tuple[TableRows, list[Notice]]:
     """Read a file's rows with a schema. Simulations and deployed clients both use this.
 
@@ -117,6 +122,7 @@ def validate_cells(
         is_test: Whether the rows are only scored. They may then have other categories than a
             drafted schema even without ``repair``, since it says nothing about later data.
         row_numbers: Each row's number in the file, if known, to locate a bad cell.
+        infer_dates: Whether the file's dates may show their order of day and month. Not under DP.
 
     Returns:
         The parsed rows, and a warning for each column that is not read literally.
@@ -124,7 +130,7 @@ def validate_cells(
     Raises:
         DataError: If a cell violates the schema, and that is not accepted.
     """
-    rows, findings = rows.apply(schema, repair=repair and not is_test)
+    rows, findings = rows.apply(schema, repair=repair and not is_test, infer_dates=infer_dates)
     if is_test and schema.is_drafted:
         findings += find_drift(schema, rows.cells())
     keeps_values = is_test and (repair or schema.is_drafted)
@@ -180,13 +186,15 @@ def describe_inferred_types(schema: DataSchema, tables: Sequence[TableRows]) -> 
     notices = describe_readings(schema, [rows.raw_cells or {} for rows in tables])
     for column in schema.fields:
         if column.kind == "date":
-            reading = "dates" if column.format == "default" else f"dates like {column.format}"
+            reading = "dates" if "%" not in column.format else f"dates like {column.format}"
         elif column.delimiter:
             reading = f"sets of items between {column.delimiter[0]!r}"
         elif column.kind == "text":
             reading = "free text"
         elif column.group_char:
             reading = f"numbers with {column.group_char!r} between thousands"
+        elif column.fraction:
+            reading = "fractions, so 53% is 0.53"
         elif column.unit:
             reading = f"numbers in {column.unit}"
         else:

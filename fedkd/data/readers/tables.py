@@ -25,6 +25,7 @@ NPZ_SUFFIX = ".npz"
 IMPORTED_SUFFIXES = (".xlsx", ".dta", ".sas7bdat", ".xpt")
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet", NPZ_SUFFIX, *IMPORTED_SUFFIXES)
 MAX_COLUMNS = 100_000
+TIED_VOTES = "a tie between annotators"  # Such a row is no mistake, so it is always dropped.
 _PANDAS_INDEX = re.compile(r"|Unnamed: 0(\.\d+)*|__index_level_\d+__")
 
 
@@ -69,6 +70,7 @@ class ColumnNames:
         label_schema: The label column's declaration, with its notation and missing-value codes.
         spellings: Further known names, such as those of a schema or of other sites. A heading in
             another letter case gets such a name, as it gets that of a selected column.
+        literal: Whether to read the :attr:`RawTable.literal_values`, as some saved models do.
     """
 
     text: str = "text"
@@ -92,6 +94,7 @@ class ColumnNames:
     infer_labels: bool = True
     label_schema: DataSchema | None = None
     spellings: Sequence[str] = ()
+    literal: bool = False
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
@@ -285,6 +288,9 @@ class RawTable:
         inputs: The samples, if the reader built them instead of returning their columns.
         root: The directory that paths in the input columns are relative to.
         warnings: The reader's warnings, such as for skipped files.
+        literal_values: Those of the ``values`` that a file stores otherwise than it shows them, as
+            they are stored: merged cells are empty, and some dates are numbers. Privacy budgets
+            recognize rows by these, and models up to fedkd 0.13 were trained on them.
     """
 
     columns: tuple[str, ...]
@@ -294,6 +300,7 @@ class RawTable:
     inputs: Inputs | None = None
     root: Path | None = None
     warnings: tuple[str, ...] = ()
+    literal_values: Mapping[str, Sequence[Any]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(next(iter(self.values.values()), ()) if self.inputs is None else self.inputs)

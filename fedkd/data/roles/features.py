@@ -25,7 +25,7 @@ from fedkd.data.roles.data_profile import (
 from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
-from fedkd.data.schema.cells import is_missing
+from fedkd.data.schema.cells import has_ambiguous_dates, is_missing
 from fedkd.data.schema.draft import MIN_TEXT_WORDS, infer_type, is_free_text
 from fedkd.data.schema.readings import describe_stray_cells
 from fedkd.data.types.base import vectors_error
@@ -36,6 +36,7 @@ from fedkd.data.types.image_paths import (
 from fedkd.errors import DataError
 
 _NUM_PROBES = 200  # cells per file and column
+_FORMAT_NAMES = {"default": "ISO 8601", "any": "several"}
 IS_CONSTANT = "the same value in every row"
 MIXES_DATES = "dates in different formats"
 NAMES_THE_SITE = "one value per file, so it only names the site"
@@ -92,7 +93,7 @@ def _first_values(cells: Sequence[Any]) -> set[str]:
 
 
 def _conflicting_date_formats(name: str, tables: Tables) -> dict[str, str]:
-    """Return a file for each format of a date column, unless one format reads all files."""
+    """Return a file for each format of a date column, unless all files can be read."""
     merged = []
     formats: dict[str, str] = {}
     for file, table in tables.items():
@@ -102,9 +103,13 @@ def _conflicting_date_formats(name: str, tables: Tables) -> dict[str, str]:
         column = infer_type(name, cells)
         if column.kind != "date":
             return {}
-        formats.setdefault(column.format.replace("default", "ISO 8601"), file)
+        formats.setdefault(_FORMAT_NAMES.get(column.format, column.format), file)
         merged += cells
-    return formats if len(formats) > 1 and infer_type(name, merged).kind != "date" else {}
+    column = infer_type(name, merged)
+    if column.format == "any":
+        parts = (to_cells(table.get(name, ())).coded.values for table in tables.values())
+        return formats if any(map(has_ambiguous_dates, parts)) else {}
+    return formats if len(formats) > 1 and column.kind != "date" else {}
 
 
 def _first_cells(cells: Iterable[Any]) -> list[Any]:

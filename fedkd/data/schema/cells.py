@@ -1,12 +1,14 @@
-"""Parsers for table cells. No cell affects how another one is read."""
+"""Parsers for table cells. No cell affects how they read another one."""
 
 import math
 import re
 from collections import defaultdict
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from functools import cache
 from itertools import product
+from typing import Self
 
 import regex
 
@@ -34,11 +36,28 @@ _LIMIT = re.compile(
 )
 SEPARATORS = ((".", ""), (".", ","), (",", ""), (",", "."), (",", " "), (".", " "), (".", "'"))
 _DAYS = ("%m/%d/%Y", "%d/%m/%Y", "%d.%m.%Y", "%d-%m-%Y", "%m-%d-%Y", "%Y/%m/%d")
-_DAYS_SHORT = ("%Y-%m", "%m/%d/%y", "%d/%m/%y", "%d-%b-%y")  # They never have just one meaning.
-_DAYS_NAMED = ("%d %b %Y", "%d-%b-%Y", "%d%b%Y", "%b %d, %Y", "%d %B %Y", "%B %d, %Y")
+_DAYS_SHORT = ("%Y-%m", "%m/%d/%y", "%d/%m/%y")  # They never have just one meaning.
+_DAYS_NAMED = (
+    *("%d-%b-%y", "%d %b %Y", "%d-%b-%Y", "%d%b%Y", "%b %d, %Y", "%d %B %Y", "%B %d, %Y"),
+    *("%d %b %y", "%d%b%y"),
+)
 _TIMES = ("", " %H:%M", " %H:%M:%S", " %I:%M %p", " %I:%M:%S %p")
 DATE_FORMATS = [day + time for day in (*_DAYS, *_DAYS_SHORT, *_DAYS_NAMED) for time in _TIMES]
+_NUMERIC_DATE = re.compile(r"\d\d?[/-]\d\d?[/-]\d{4}")
 _DAY_AND_MONTH = re.compile(r"^(%[dm])([/.-])(%[dm])")
+
+
+class NamedNumber(str):
+    """A value label, such as "None" for 0. Only a numeric column reads it as its number."""
+
+    number: float
+
+    @classmethod
+    def of(cls, label: str, number: float) -> Self:
+        """Join a label and the number that it stands for."""
+        cell = cls(label)
+        cell.number = float(number)
+        return cell
 
 
 def parse_number(text: str) -> float | None:
@@ -197,6 +216,27 @@ def possible_dates(text: str, pattern: str = "default") -> set[float]:
     formats = _formats_by_shape().get(_shape(text[:_MAX_AMOUNT_LENGTH]), ())
     days = (parse_date(text, other) for other in formats if other[:5] != swapped)
     return {day for day in days if day is not None}
+
+
+def find_date_format(cells: Iterable[object]) -> str:
+    """Return the only format that reads all dates such as "03/04/2021", or else "default".
+
+    The result depends on all cells, so it must not be used under DP.
+
+    Example:
+        >>> find_date_format(["03/04/2021", "25/04/2021"]), find_date_format(["03/04/2021"])
+        ('%d/%m/%Y', 'default')
+    """
+    texts = (str(cell).strip() for cell in cells)
+    dates = [text for text in texts if _NUMERIC_DATE.match(text) and possible_dates(text)]
+    formats = [f for f in DATE_FORMATS if all(parse_date(text, f) is not None for text in dates)]
+    return formats[0] if len(formats) == 1 else "default"
+
+
+def has_ambiguous_dates(cells: Collection[object]) -> bool:
+    """Return whether a file's dates leave open if their day or their month is first."""
+    is_open = find_date_format(cells) == "default"
+    return is_open and any(len(possible_dates(str(cell).strip())) > 1 for cell in cells)
 
 
 def swap_day_and_month(pattern: str) -> str:

@@ -4,10 +4,15 @@ from collections.abc import Collection
 from typing import Any
 
 from fedkd.data.schema.model import Column, DataSchema
+from fedkd.data.schema.validation import has_range_of_fractions
 
 
 def cell_type(column: Column) -> str:
     """Return what a column's cells are, whether a model reads them as quantities or as codes."""
+    return _base_type(column) + (f" in {column.unit}" if column.unit else "")
+
+
+def _base_type(column: Column) -> str:
     if column.kind == "date":
         return "dates"
     return "strings" if column.type == "string" else "numbers"
@@ -18,7 +23,9 @@ def can_follow(column: Column, earlier: Column) -> bool:
 
     A column of yes and no becomes one of strings when it gains a third answer.
     """
-    return cell_type(column) == cell_type(earlier) or (
+    if column.fraction and earlier.unit == "%":
+        return False
+    return _base_type(column) == _base_type(earlier) or (
         earlier.type == "boolean" and column.kind == "category"
     )
 
@@ -40,10 +47,12 @@ def extend_draft(
 
 
 def _extend(column: Column, earlier: Column) -> Column:
-    if cell_type(column) != cell_type(earlier):
+    if _base_type(column) != _base_type(earlier):
         return column
     if column.kind != earlier.kind:  # Fewer or other rows have led to another guess.
         return column if column.kind == "number" and earlier.type == "boolean" else earlier
+    if column.fraction and not (earlier.fraction or has_range_of_fractions(earlier)):
+        return earlier.model_copy(update={"bare_number": False, "unit": "%"})  # It knows 53% as 53.
     update: dict[str, Any] = {}
     if column.kind == "text":
         words = (*(earlier.vocabulary or ()), *(column.vocabulary or ()))

@@ -12,7 +12,7 @@ from fedkd.columns.people import MIN_COUNT
 from fedkd.data.schema.cells import parse_date, parse_number, swap_day_and_month
 from fedkd.data.schema.model import Column, DataSchema
 from fedkd.data.schema.readings import THOUSANDS_OR_DECIMALS, decimal_marks
-from fedkd.data.schema.validation import MAX_EXAMPLES, InvalidCells, possible_readings
+from fedkd.data.schema.validation import MAX_EXAMPLES, MAX_FRACTION, InvalidCells, possible_readings
 from fedkd.errors import DataError
 
 MIN_UNREADABLE = 3  # Fewer cells are mistakes, even in a batch that has no others.
@@ -105,8 +105,20 @@ def _check_numbers(
     has_strings = not isinstance(cells, np.ndarray) and (cells := to_cells(cells)).may_have_strings
     if finding and (has_strings or column.kind == "date"):
         yield from _check_unreadable(column, to_cells(cells), values)
+    if column.fraction:
+        yield from _check_fractions(column, values)
     if has_strings and column.kind == "number":
         yield from _check_decimal_mark(column, cells)
+
+
+def _check_fractions(column: Column, values: Float64Array) -> Iterator[_Problem]:
+    """Find percentages that have lost their sign."""
+    limit = MAX_FRACTION * max(1, *map(abs, column.bounds))
+    if 2 * np.count_nonzero(np.abs(values) > limit) > np.count_nonzero(~np.isnan(values)):
+        yield (
+            f"it knows fractions there, such as 0.53 for 53%, but most values exceed {limit:g}",
+            "Write them with a percent sign, or divide them by 100.",
+        )
 
 
 def _check_unreadable(column: Column, cells: Cells, values: Float64Array) -> Iterator[_Problem]:

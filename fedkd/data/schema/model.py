@@ -113,7 +113,8 @@ class Column(_Descriptor):
     Attributes:
         name: The column's header.
         type: The type of its cells.
-        format: For dates, a ``strptime`` pattern. ISO 8601 is always accepted.
+        format: For dates, a ``strptime`` pattern, or "any" if each file has its own. ISO 8601 is
+            always accepted.
         title: A readable name.
         description: What the column means.
         constraints: Its range or categories.
@@ -127,6 +128,7 @@ class Column(_Descriptor):
         true_values: Spellings of true in a boolean column.
         false_values: Spellings of false.
         unit: The unit of measurement. If set, no other unit may accompany a number.
+        fraction: Whether a percentage such as "53%" means 0.53, which a workbook stores for it.
         skewed: Whether most values are near the minimum, as with incomes.
         typical_range: The range of about 90% of the values, if the valid range is much wider.
         frequent_values: The known categories of a column in which other values are valid too.
@@ -155,6 +157,7 @@ class Column(_Descriptor):
     true_values: Spellings = ()
     false_values: Spellings = ()
     unit: str = ""
+    fraction: bool = False
     skewed: bool = False
     typical_range: tuple[Bound, Bound] | None = None
     frequent_values: tuple[Value, ...] | None = None
@@ -257,9 +260,11 @@ class Column(_Descriptor):
         words = Counter(self.vocabulary or ())
         if repeated := [word for word, count in words.items() if count > 1]:
             raise ValueError(f"the vocabulary lists {repeated[0]!r} more than once")
+        if self.fraction and self.unit:
+            raise ValueError("a fraction has no unit")
         if self.decimal_char == self.group_char:
             raise ValueError("decimalChar and groupChar must differ")
-        if self.kind == "date" and self.format != "default" and "%" not in self.format:
+        if self.kind == "date" and self.format not in ("default", "any") and "%" not in self.format:
             raise ValueError("the format of a date must be a pattern such as '%d/%m/%Y'")
         if self.type == "string" and self.bounds != (-math.inf, math.inf):
             raise ValueError("a range needs a numeric or date type")

@@ -4,6 +4,7 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 from typing import Any, Literal
 
 import numpy as np
@@ -15,6 +16,8 @@ from fedkd.columns.people import MIN_COUNT
 from fedkd.columns.tagged import has_tag, is_tagged, tagged_nan
 from fedkd.data.schema.categories import CategoryMatcher
 from fedkd.data.schema.cells import (
+    NamedNumber,
+    find_date_format,
     number_name,
     parse_date,
     parse_digits,
@@ -43,6 +46,7 @@ FindingKind = Literal[
     "required",
 ]
 MAX_EXAMPLES = 3
+MAX_FRACTION = 2  # A column with larger numbers may hold percentage points.
 # For each violation: what a repair does, and how to change the schema instead.
 _VIOLATIONS = {
     "invalid": ("They count as missing.", "list them in the column's `specialValues`"),
@@ -155,9 +159,13 @@ def apply_schema(
 
 
 def parse_columns(
-    schema: DataSchema, cells: Mapping[str, Any], *, repair: bool = False
+    schema: DataSchema, cells: Mapping[str, Any], *, repair: bool = False, infer_dates: bool = False
 ) -> tuple[dict[str, Any], list[InvalidCells]]:
-    """Like :func:`apply_schema`, but return the columns of strings as :class:`Coded`."""
+    """Like :func:`apply_schema`, but return the columns of strings as :class:`Coded`.
+
+    With ``infer_dates``, which DP rules out, dates of the format "any" have their day or
+    their month first if the other order cannot read them all.
+    """
     num_rows = len(next(iter(cells.values()), ()))
     names = set(schema.names)
     findings = [InvalidCells(name, "extra", num_rows) for name in cells if name not in names]
@@ -168,7 +176,12 @@ def parse_columns(
         values = [""] * num_rows if is_absent else cells[column.name]
         findings += [InvalidCells(column.name, "absent", num_rows)] if is_absent else []
         checked = _without_range(column) if schema.is_drafted else column
+        if has_range_of_fractions(column):
+            checked = checked.model_copy(update={"fraction": True})
         arrays[column.name], found = _read_column(checked, values, codes, repair=repair)
+        if infer_dates and found and column.kind == "date" and column.format == "any":
+            own = checked.model_copy(update={"format": find_date_format(Coded.of(values).values)})
+            arrays[column.name], found = _read_column(own, values, codes, repair=repair)
         findings += found
     for difference in () if schema.is_drafted else schema.model_columns:
         findings += _check_difference(difference, arrays, repair=repair)
@@ -185,6 +198,12 @@ def find_drift(schema: DataSchema, arrays: Mapping[str, Any]) -> list[InvalidCel
         if finding.kind == "out_of_range" and 2 * finding.count > len(arrays[column.name])
     )
     return [finding for finding in found if finding.count >= MIN_COUNT]
+
+
+def has_range_of_fractions(column: Column) -> bool:
+    """Return whether "53%" can only mean 0.53 in a column that does not say so."""
+    is_bare = column.type == "number" and column.bare_number and not column.unit
+    return is_bare and max(map(abs, column.bounds)) <= MAX_FRACTION
 
 
 def _without_range(column: Column) -> Column:
@@ -342,6 +361,8 @@ def stand_ins(column: Column) -> dict[str, float]:
 
 def read_number(column: Column, cell: object) -> float | None:
     """Read a cell in its column's own notation. Return NaN if missing, and None if invalid."""
+    if isinstance(cell, NamedNumber) and column.kind == "number" and column.type != "boolean":
+        return cell.number
     text = str(cell).strip()
     plain = parse_number(text)
     if plain is not None and math.isnan(plain):
@@ -356,6 +377,9 @@ def read_number(column: Column, cell: object) -> float | None:
 
 def _read_notation(column: Column, text: str) -> float | None:
     """Read a number with the column's unit and separators."""
+    if column.fraction and (amount := split_amount(text)) and amount[1] == "%":
+        points = _read_notation(column, amount[0])
+        return points and float(Decimal(repr(points)) / 100)  # the float that "0.53" gives
     digits = _strip_unit(column, text)
     if digits is None:
         return None
@@ -432,7 +456,9 @@ def _read_numbers(
 def is_plain_number(column: Column) -> bool:
     """Return whether a column holds numbers without units or special separators."""
     has_notation = not column.bare_number or column.group_char or column.decimal_char != "."
-    return column.kind == "number" and not (has_notation or column.type == "boolean")
+    return column.kind == "number" and not (
+        has_notation or column.fraction or column.type == "boolean"
+    )
 
 
 def _parse_numbers(column: Column, cells: Cells, codes: set[str]) -> tuple[AnyArray, AnyArray]:
@@ -510,6 +536,8 @@ def _expected(column: Column, kind: FindingKind) -> str:
         declared = column.constraints.minimum, column.constraints.maximum
         pairs = zip(declared, column.bounds, strict=True)
         return " to ".join(number_name(value) if b is None else str(b) for b, value in pairs)
+    if column.kind == "date" and column.format == "any":
+        return "a date with a clear order of day and month"
     if column.kind == "date":
         return f"a date like {'%Y-%m-%d' if column.format == 'default' else column.format}"
     unit = f" in {column.unit}" if column.unit else ""

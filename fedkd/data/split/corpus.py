@@ -107,7 +107,7 @@ def load_corpus(
     transfer_split = data.transfer.split
     extra_split = server.from_ if server else "train"
     split_names = ("train", "test" if data.test_size else "train", transfer_split, extra_split)
-    sources = _read_sources(data, labels_config, split_names, seed)
+    sources = _read_sources(data, labels_config, split_names, seed, uses_dp=uses_dp)
     release_memory()
     spec = _input_spec(sources[0].tables["train"].inputs, data)
     own = (
@@ -327,13 +327,18 @@ def _read_labeled(
     columns = ColumnNames.of(
         data, text=text, label=label, domain=domain, group_required=False, bins=labels_config.bins
     )
-    columns = replace(columns, infer_types=infer and columns.infer_types)
+    columns = replace(columns, infer_types=infer and columns.infer_types, literal=spec.literal)
     columns = columns.with_spellings(spec.columns if spec else ())
     return read_source(resolved, lenient_columns(columns, spec), ("train",))
 
 
 def _read_sources(
-    data: DataConfig, labels_config: LabelsConfig, split_names: Sequence[str], seed: int
+    data: DataConfig,
+    labels_config: LabelsConfig,
+    split_names: Sequence[str],
+    seed: int,
+    *,
+    uses_dp: bool,
 ) -> list[Source]:
     """Read the needed splits of every source, and bring their inputs to one schema."""
     domain = None if data.domain_column == "source" else data.domain_column
@@ -351,7 +356,7 @@ def _read_sources(
                 'set it to "pair", and list them in `data.input_columns`.'
             )
         raise
-    return conform_sources(sources, data)
+    return conform_sources(sources, data, uses_dp=uses_dp)
 
 
 def _reject_position_lists(labels_config: LabelsConfig, names: tuple[str, ...]) -> None:

@@ -91,7 +91,7 @@ class UserColumn(BaseModel, frozen=True):
         if field.kind == "date":
             dates = pd.to_datetime((cells * 86_400).round(), unit="s", errors="coerce")
             iso = "%Y-%m-%d" if field.type == "date" else "%Y-%m-%d %H:%M:%S"
-            pattern = iso if field.format == "default" else field.format
+            pattern = field.format if "%" in field.format else iso
             return dates.dt.strftime(pattern).astype(object) if is_string else dates
         if field.is_numeric and not is_string:
             return cells

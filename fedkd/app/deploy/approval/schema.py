@@ -134,7 +134,13 @@ def validate_rows(
     if not uses_dp:
         check_shared_columns(rows, schema, origin)
     rows, notices = validate_cells(
-        rows, schema, origin, repair=repair or uses_dp, is_test=is_test, row_numbers=row_numbers
+        rows,
+        schema,
+        origin,
+        repair=repair or uses_dp,
+        is_test=is_test,
+        row_numbers=row_numbers,
+        infer_dates=not uses_dp,
     )
     return rows, summarize_repeats(notices)
 
