@@ -2,14 +2,18 @@
 
 import json
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import Path
+from statistics import multimode
 from typing import Any
 
 from fedkd._utils.nesting import NestingError, parse_json
 from fedkd.data.readers.rows import pack
-from fedkd.data.readers.tables import ColumnNames, RawTable
+from fedkd.data.readers.tables import TIED_VOTES, ColumnNames, RawTable
 from fedkd.errors import DataError
+
+
+class _Tie(list[str]):
+    """The empty list of labels of a task whose annotators have no majority."""
 
 
 def read_json_records(
@@ -34,6 +38,9 @@ def read_json_records(
         for key, index in columns.find(names, origin).items()
     }
     row_errors = {row: "no JSON object" for row, record in enumerate(records) if not record}
+    for row, cell in enumerate(values.get("label", ()) if columns.label_required else ()):
+        if isinstance(cell, _Tie):
+            row_errors[row] = TIED_VOTES
     return RawTable(tuple(columns.name(names)), values, row_errors)
 
 
@@ -55,16 +62,30 @@ def _resolve_annotations(record: dict[str, Any]) -> dict[str, Any]:
         case {"answer": "reject" | "ignore"}:
             return record | dict.fromkeys(record.keys() & {"label", "accept"})
         case {"data": dict(data), "annotations": list(annotations)}:
-            labels: dict[str, list[str]] = {}  # several if the annotators disagree
-            done = [a for a in annotations if isinstance(a, dict) and not a.get("was_cancelled")]
-            for result in chain.from_iterable(a.get("result") or () for a in done):
-                match result:
-                    case {"value": {"choices": chosen} | {"rating": chosen}}:
-                        name = result.get("from_name", "label")
-                        new = map(str, chosen if isinstance(chosen, list) else [chosen])
-                        labels[name] = sorted({*labels.get(name, ()), *new})
-            return data | labels
+            votes: dict[str, list[tuple[str, ...]]] = {}
+            for annotation in annotations:
+                for name, chosen in _read_choices(annotation).items():
+                    votes.setdefault(name, []).append(tuple(sorted(chosen)))
+            return data | {name: _majority(cast) for name, cast in votes.items()}
     return record
+
+
+def _read_choices(annotation: object) -> dict[str, set[str]]:
+    """Return what one annotator of a Label Studio task has chosen, by question."""
+    choices: dict[str, set[str]] = {}
+    if isinstance(annotation, dict) and not annotation.get("was_cancelled"):
+        for result in annotation.get("result") or ():
+            match result:
+                case {"value": {"choices": chosen} | {"rating": chosen}}:
+                    new = map(str, chosen if isinstance(chosen, list) else [chosen])
+                    choices.setdefault(result.get("from_name", "label"), set()).update(new)
+    return choices
+
+
+def _majority(votes: list[tuple[str, ...]]) -> list[str]:
+    """Return the labels that most annotators have chosen. One who chose none has abstained."""
+    first, *tied = multimode(filter(None, votes)) or [()]
+    return _Tie() if tied else list(first)
 
 
 def _parse_record(line: str, *, is_alone: bool = True) -> dict[str, Any] | None:

@@ -10,7 +10,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd.columns.cells import chain_cells, to_cells
 from fedkd.columns.names import matches
-from fedkd.data.readers.cleaning import to_target
+from fedkd.data.readers.cleaning import are_votes, to_target
 from fedkd.data.roles.data_profile import (
     MAX_CLASSES,
     MAX_GUESSED_CLASSES,
@@ -195,7 +195,8 @@ def check_label_lists(label: str, cells: Sequence[Any], *, is_chosen: bool) -> l
         return isinstance(cell, list) and len(cell) > 1
 
     several = list(filter(has_several, cells))
-    if len(several) <= _MIN_MULTI_LABEL_FRACTION * len(cells):
+    has_votes = 2 * sum(map(are_votes, several)) > len(several)
+    if len(several) <= _MIN_MULTI_LABEL_FRACTION * len(cells) or has_votes:
         return []
     example = several[0]
     column = f"df[{label!r}]"
