@@ -48,9 +48,7 @@ def read_teacher(predictions: Ensemble, teacher_index: int, rows: slice) -> Floa
     probs = predictions.read(teacher_index, rows)
     probs += np.float32(PROB_FLOOR)
     if predictions.consensus is not None:
-        assert predictions.coverage is not None
-        has_class = predictions.coverage[teacher_index] == 1
-        probs = predictions.consensus.complete(probs, has_class, rows) + np.float32(PROB_FLOOR)
+        probs = predictions.consensus.complete(probs, teacher_index, rows) + np.float32(PROB_FLOOR)
     if predictions.prior_factors is not None:
         probs *= predictions.prior_factors[teacher_index].astype(np.float32)
     probs /= probs.sum(axis=1, keepdims=True)

@@ -10,35 +10,53 @@ only teacher even if that always answers the class. The *evidence* settles both:
 probability over its own mean. The search starts from it, and it limits a class's frequency.
 """
 
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array
+from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import compute_weights
-from fedkd.aggregation.ensemble import Consensus, Ensemble
+from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble
 from fedkd.aggregation.means import mixture
+from fedkd.data.class_overlap import group_by_classes
+from fedkd.data.samples import format_truncated
+from fedkd.errors import Notice
 
 NUM_UPDATES = 20
 # Of a class's mean probability to its share of the evidence. That share understates a class that
 # dominates a hard task, so a tighter limit costs accuracy there.
 MAX_FREQUENCY_RATIO = 2.5
+MIN_RELATIVE_COUNT = 0.2  # of the mean class's public samples, below which a class gets a warning
 _MIN_EVIDENCE = 1e-3  # so that no class is ruled out
 _TINY = 1e-12
 
 
-def merge_class_sets[EnsembleT: Ensemble](predictions: EnsembleT, weighted: Ensemble) -> EnsembleT:
+def merge_class_sets[EnsembleT: Ensemble](
+    predictions: EnsembleT, weighted: Ensemble, parent: AddedTeacher | None = None
+) -> EnsembleT:
     """Return a view in which each teacher takes the classes that it lacks from the consensus.
 
     Args:
         predictions: The teachers, with their ``coverage``.
         weighted: The same with any trust and instance weights, which apply to the consensus.
+        parent: An earlier student. It is one more teacher in the consensus, but not in the view.
     """
     assert predictions.coverage is not None
     weighted = replace(weighted, robust="none", prior_factors=None)
     total = mixture(weighted)
     weights = compute_weights(weighted, slice(0, len(total)), (), "size").T
     coverage = predictions.coverage.astype(np.float32)
+    if parent is not None:
+        ratio = np.float32(parent.num_samples / max(predictions.client_sizes.sum(), 1))
+        total += ratio * parent.probs.astype(np.float32)
+        weights = np.column_stack([weights, np.full(len(total), ratio)])
+        coverage = np.vstack([coverage, parent.classes], dtype=np.float32)
+    # What the teachers say about a class that none of them declares stays as it is.
+    is_declared = coverage.any(axis=0)
+    if parent is None and (coverage[:, is_declared] == 1).all():
+        return predictions
+    coverage[:, ~is_declared] = 1
 
     def update(probs: Float32Array) -> Float32Array:
         exposure = (weights / (probs @ coverage.T).clip(_TINY)) @ coverage
@@ -50,7 +68,7 @@ def merge_class_sets[EnsembleT: Ensemble](predictions: EnsembleT, weighted: Ense
         probs = update(probs)
     limits = MAX_FREQUENCY_RATIO * evidence.mean(axis=0, dtype=np.float64)
     factors = _limit_frequencies(probs, np.where((coverage < 1).any(axis=0), limits, 1))
-    return replace(predictions, consensus=Consensus(_normalize(probs * factors), factors))
+    return replace(predictions, consensus=Consensus(_normalize(probs * factors), factors, coverage))
 
 
 def _limit_frequencies(probs: Float32Array, limits: Float64Array) -> Float32Array:
@@ -68,13 +86,25 @@ def _normalize(values: Float32Array) -> Float32Array:
     return np.asarray(values / values.sum(axis=1, keepdims=True), np.float32)
 
 
-def stack_coverage(coverage: Float64Array | BoolArray) -> Float64Array | None:
-    """Return an ensemble's ``coverage``, or None if no teacher lacks a class that another has.
-
-    Example:
-        >>> stack_coverage(np.array([[1, 0, 0], [1, 1, 0]])).tolist()
-        [[1.0, 0.0, 1.0], [1.0, 1.0, 1.0]]
-    """
-    # What the teachers say about a class that none of them declares stays as it is.
-    filled = np.where(coverage.any(axis=0), coverage, 1.0)
-    return filled if (filled < 1).any() else None
+def check_class_sets(predictions: Ensemble, class_names: Sequence[str]) -> Iterator[Notice]:
+    """Say what the teachers' probabilities on these samples cannot settle, if they are merged."""
+    consensus = predictions.consensus
+    if consensus is None:
+        return
+    groups = group_by_classes(np.flatnonzero(row).tolist() for row in consensus.coverage)
+    if len(groups) > 1 and predictions.instance_weights is None:
+        text = (
+            f"The teachers form {len(groups)} groups that have no class in common, so only their "
+            "confidence tells those groups' classes apart. Let them share a class, such as "
+            "'other', or allow 'instance_weights', which say how typical a sample is of a site."
+        )
+        yield Notice(text, code="unconnected_teachers")
+    counts = np.bincount(consensus.probs.argmax(axis=1), minlength=len(class_names))
+    is_rare = (counts < MIN_RELATIVE_COUNT * counts.mean()) & (consensus.coverage < 1).any(axis=0)
+    if names := [class_names[index] for index in np.flatnonzero(is_rare)]:
+        text = (
+            f"The teachers find few or no public samples of {format_truncated(names)}, so the "
+            "student can hardly learn that. Add unlabeled samples of every class, and check that "
+            "no teacher gives the same answer for all samples."
+        )
+        yield Notice(text, code="few_public_samples", classes=names)

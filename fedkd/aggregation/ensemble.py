@@ -54,6 +54,7 @@ class AddedTeacher:
         bias: Its mean prediction on random inputs, shape (num_classes,), if that is needed.
         weights: Its instance weights, shape (num_samples,), if the others have some already.
         prior_factors: The same for its prior correction, shape (num_classes,).
+        classes: Whether it has each class, shape (num_classes,). By default, it has all.
     """
 
     name: str
@@ -62,6 +63,7 @@ class AddedTeacher:
     bias: Float64Array | None = None
     weights: Float64Array | None = None
     prior_factors: Float64Array | None = None
+    classes: BoolArray | bool = True
 
 
 @dataclass(frozen=True)
@@ -71,19 +73,22 @@ class Consensus:
     Attributes:
         probs: Class probabilities, shape (num_samples, num_classes).
         factors: What is left of each class's odds after the limits, shape (num_classes,).
+        coverage: That of the teachers and then any parent, with ones for an undeclared class.
     """
 
     probs: Float32Array
     factors: Float32Array
+    coverage: Float32Array
 
-    def complete(self, probs: Float32Array, has_class: BoolArray, rows: slice) -> Float32Array:
+    def complete(self, probs: Float32Array, teacher_index: int, rows: slice) -> Float32Array:
         """Keep a teacher's odds among its own classes, and fill in all else.
 
         Args:
             probs: Its positive probabilities for the ``rows``, shape (chunk_size, num_classes).
-            has_class: Its classes, shape (num_classes,).
+            teacher_index: The teacher.
             rows: The samples.
         """
+        has_class = self.coverage[teacher_index] == 1
         completed = self.probs[rows].copy()
         own = probs[:, has_class] * self.factors[has_class]
         mass = completed[:, has_class].sum(axis=1, keepdims=True)
@@ -189,7 +194,7 @@ class Ensemble(ABC):
             odds=insert(self.odds, 1),
             class_counts=insert(self.class_counts, 0),
             mask=insert(self.mask, True),
-            coverage=insert(self.coverage, 1),
+            coverage=insert(self.coverage, teacher.classes),
             instance_weights=insert(self.instance_weights, teacher.weights),
             prior_factors=insert(self.prior_factors, teacher.prior_factors),
             **changes,

@@ -59,18 +59,18 @@ class Weighting:
         return 1.0 if self.uses_sizes else float(num_teachers)
 
 
-class _Size(Weighting):
+class _BySize(Weighting):
     uses_sizes = True
 
 
-class _Norm(Weighting):
+class _ByNorm(Weighting):
     is_constant = False
 
     def weigh(self, probs: FloatArray, share: float, bias: FloatArray | None) -> FloatArray:
         return _confidence(probs, bias if self.uses_bias else None)
 
 
-class _Bias(_Norm):
+class _ByBias(_ByNorm):
     uses_bias = True
 
     def max_sum(self, num_teachers: int) -> float:
@@ -79,9 +79,9 @@ class _Bias(_Norm):
 
 WEIGHTINGS: dict[WeightingScheme, Weighting] = {
     "uniform": Weighting(),
-    "size": _Size(),
-    "bias": _Bias(),
-    "norm": _Norm(),
+    "size": _BySize(),
+    "bias": _ByBias(),
+    "norm": _ByNorm(),
 }
 
 

@@ -60,7 +60,7 @@ from fedkd.algorithms import (
     softmax,
 )
 from fedkd.callbacks import UNANSWERED, RoundMetrics
-from fedkd.data.class_names import names_as_words
+from fedkd.data.class_overlap import names_as_words
 from fedkd.errors import Notice
 from fedkd.votes import VOTES, linear
 from fedkd.votes.descent import MIN_ROUNDS, RESIDUAL_NORM, Descent, StepSizes

@@ -1,42 +1,20 @@
-"""Renaming, filtering and merging of class names across data sources, and reading them as words."""
+"""Renaming, filtering and merging of class names across data sources."""
 
 import re
-import unicodedata
-from collections import Counter
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-import numpy as np
-import regex
-
-from fedkd._utils.arrays import AnyArray, Int64Array
-from fedkd.columns.cells import Coded
 from fedkd.data.catalog.recipes import unknown_name_error
+from fedkd.data.class_table import ClassTable
 from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import (
     all_numeric,
-    match_letter_case,
     sort_class_names,
     to_class_name,
-    to_label,
 )
 from fedkd.data.readers.sources import Points, Source
-from fedkd.data.schema.categories import merge_letter_cases
 from fedkd.data.schema.cells import is_missing, is_missing_word
 from fedkd.errors import DataError, Notice
-from fedkd.text import normalize_text
-
-_NAME_BREAK = regex.compile(
-    r"""
-    __label__ | _                                     # fastText's prefix, and snake_case
-    | (?<=[\p{L}\p{M}]) [\p{Pd}./\\:|]+ (?=\w)        # kebab-case and paths, but not A- or -1
-    | (?<=\d) [\p{Pd}./\\:|]+ (?=\p{L})               # 5-star, but not 1.5 or 18-25
-    | (?<=\p{Ll}\p{M}*) (?=\p{Lu})                    # CamelCase
-    | (?<=[\p{Lu}\d]) (?=\p{Lu}\p{Ll}) (?!.s(\b|_))   # ATMFee and Top10Hits, but not URLs
-    | (?<=\p{L}{3}) (?=\d)                            # Level2, but not B2B or mp3
-    """,
-    regex.VERBOSE,
-)
 
 
 def rename_classes(source: Source, rename: Mapping[str, str]) -> Source:
@@ -66,18 +44,13 @@ def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]
 
 
 def resolve_rename(
-    sources: Sequence[Source], rename: Mapping[str, str], inherited: Collection[str] = ()
+    sources: Sequence[Source], rename: Mapping[str, str], table: ClassTable
 ) -> dict[str, str]:
-    """Match the keys of ``labels.rename`` to class names, or raise :class:`DataError`.
-
-    A class that sources spell in different letter cases gets the name that most of them give it,
-    unless it keeps the one that it has ``inherited`` from a parent.
-    """
+    """Combine ``labels.rename`` with the ``table``'s spellings, or raise :class:`DataError`."""
     by_source = list(map(get_class_names, sources))
     names = sorted(set[str]().union(*by_source))
     given = {_find_name("rename", old, names): new for old, new in rename.items()}
-    merged = merge_letter_cases(by_source, inherited)
-    implied = {old: given.get(new, new) for old, new in merged.items()}
+    implied = {old: given.get(new, new) for old, new in table.spellings(by_source).items()}
     return implied | given
 
 
@@ -114,27 +87,6 @@ def is_unknown_outcome(name: str) -> bool:
     """Return whether a label says that the outcome is not known. "None" is one, like "mild"."""
     is_code = re.fullmatch(r"-9{2,}", name) is not None
     return name.lower() != "none" and (is_missing(name) or is_missing_word(name) or is_code)
-
-
-def find_classes(labels: AnyArray, classes: AnyArray) -> Int64Array:
-    """Return the index of the class that each label equals or names, or else -1.
-
-    Example:
-        >>> labels = np.array([2.0, b"ill", "ILL", "well"], object)
-        >>> find_classes(labels, np.array(["2", "ill"])).tolist()
-        [0, 1, 1, -1]
-    """
-    by_value = {label: index for index, label in enumerate(classes.tolist())}
-    by_name = {to_label(label): index for label, index in by_value.items()}
-    cells = Coded.of(labels.tolist())
-    names = match_letter_case(map(to_label, cells.values), list(by_name))
-
-    def find(label: object) -> int:
-        name = to_label(label)
-        index = by_value.get(label) if isinstance(label, Hashable) else None
-        return by_name.get(names.get(name, name), -1) if index is None else index
-
-    return cells.apply(find, np.int64)
 
 
 def merge_coordinates(
@@ -175,21 +127,3 @@ def _find_name(key: str, name: str, names: Collection[str]) -> str:
         if spelling in names:
             return spelling
     raise unknown_name_error("class", f"labels.{key}", name, names)
-
-
-def names_as_words(names: Sequence[str]) -> list[str]:
-    """Rewrite class names as lowercase words, so that an encoder reads all spellings alike.
-
-    A name stays as it is if nothing would remain of it, or if another one has the same words.
-
-    >>> names_as_words(["CancelInsurance", "ATM_FEE", "__label__sci.space", "US", "us"])
-    ['cancel insurance', 'atm fee', 'sci space', 'US', 'us']
-    """
-    phrases = [
-        normalize_text(_NAME_BREAK.sub(" ", unicodedata.normalize("NFKC", n))) for n in names
-    ]
-    counts = Counter(phrases)
-    return [
-        phrase if phrase and counts[phrase] == 1 else name
-        for name, phrase in zip(names, phrases, strict=True)
-    ]

@@ -8,7 +8,7 @@ import numpy as np
 
 from fedkd._utils.array_checks import as_cost
 from fedkd._utils.arrays import Float64Array, FloatArray
-from fedkd.data.class_names import names_as_words
+from fedkd.data.class_overlap import names_as_words
 from fedkd.data.config import LabelsConfig
 from fedkd.data.readers.cleaning import all_numeric, to_class_name
 from fedkd.data.samples import format_truncated

@@ -39,14 +39,25 @@ class LabelSpec:
 
     def decode(self, class_names: Sequence[str]) -> AnyArray:
         """Convert class names to labels, shape (num_classes,). Names that do not fit stay text."""
-        if self.original and all(name in self.original for name in class_names):
-            labels = [self.original[name] for name in class_names]
+        if labels := list(self.complete(class_names).values()):
             return np.array(labels, _DTYPES.get(label_type(labels), object))
         for kind in _DTYPES if self.type == "auto" else _DTYPES.keys() & {self.type}:
             values = [_parse(name, kind) for name in class_names]
             if None not in values and len(set(values)) == len(values):
                 return np.array(values, _DTYPES[kind])
         return np.array(class_names, object)
+
+    def complete(self, class_names: Sequence[str]) -> dict[str, Any]:
+        """Return each class's ``original`` label, or nothing if some class has none.
+
+        Among numbered classes, one that an update has added as a free number is that number.
+        """
+        taken = set(self.original.values())
+        labels: dict[str, Any] = {}
+        for name in class_names:
+            number = _parse(name, "int") if label_type(taken) == "int" else None
+            labels[name] = self.original.get(name, None if number in taken else number)
+        return {} if None in labels.values() else labels
 
     def save(self, folder: Path) -> None:
         """Write the specification to a student's directory."""

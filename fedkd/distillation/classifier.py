@@ -21,7 +21,7 @@ from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import BINS_FILE, Bins
-from fedkd.data.class_names import find_classes
+from fedkd.data.class_table import find_classes
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
@@ -275,6 +275,8 @@ class TrainedClassifier:
             message = f"$key must have shape {predicted.shape}, got $value."
             raise ArgumentError(message, key="y", value=y.shape)
         truth = find_classes(y, self.classes_)
+        if truth.max(initial=-1) < 0:  # It predicts the numbers of classes that `y` names.
+            truth = find_classes(y, np.array(self.class_names, object))
         is_other_type = (isinstance(label, str) != (self.classes_.dtype == object) for label in y)
         if len(y) and truth.max() < 0 and all(is_other_type):
             message = "$key must have labels like those of `classes_`, which is $value."

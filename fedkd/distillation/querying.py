@@ -8,7 +8,6 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import track
-from fedkd.aggregation.class_sets import stack_coverage
 from fedkd.data.samples import format_truncated
 from fedkd.distillation.teachers import (
     check_numbering,
@@ -68,7 +67,8 @@ def query_teachers(
     classes = classes or infer_classes(unmapped, order_matters=order_matters)
     matrices = {name: _match(outputs[name], classes, maps[name], name) for name in teachers}
     aligned = {keys[n]: (outputs[n][1] @ m).astype(np.float32) for n, m in matrices.items()}
-    coverage = stack_coverage(np.array([matrix.any(axis=0) for matrix in matrices.values()]))
+    has_class = np.array([matrix.any(axis=0) for matrix in matrices.values()], np.float64)
+    coverage = None if has_class.all() else has_class
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]
     warn_all(check_class_order(aligned, named, classes))

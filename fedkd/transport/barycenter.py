@@ -168,6 +168,7 @@ def _iterate(
       always positive update d √(g / G d) from algorithm 1 of the paper is used.
     """
     p, w, kernel, inverse = problem
+    rounding = inverse.abs() * torch.finfo(p.dtype).eps * len(kernel)
     result = torch.empty_like(p[:, 0])
     final_d = d.clone()
     final_r = r.clone()
@@ -188,7 +189,8 @@ def _iterate(
         r = plain_r if step <= UNACCELERATED_STEPS else plain_r * (plain_r / r).sqrt()
         q = d * g
         solved = g @ inverse
-        positive = (solved > MIN_MASS).all(dim=1, keepdim=True)
+        # Rounding errors would give mass to empty classes, from where it drains too slowly.
+        positive = (solved > (g @ rounding).clamp(MIN_MASS)).all(dim=1, keepdim=True)
         last_d = d
         d = torch.where(positive, d * solved, d * d * g / (d @ kernel)).sqrt().clamp(MIN_SCALING)
         if step % CHECK_EVERY and step != iterations:

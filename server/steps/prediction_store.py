@@ -20,7 +20,6 @@ from fedkd._utils.disk import (
 from fedkd._utils.files import write_array
 from fedkd._utils.json_lines import append_jsonl
 from fedkd._utils.shared_weights import unseal
-from fedkd.aggregation.class_sets import stack_coverage
 from fedkd.aggregation.instance_weights import MAX_ODDS, MIN_ODDS
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
@@ -123,7 +122,6 @@ class PredictionStore(ClassificationStore):
             return np.array([np.load(f) if f.is_file() else missing for f in files], float)
 
         log_odds = read("log_odds", len(self.public))
-        classes = read("classes", self.num_classes, 1)
         return TeacherPredictions(
             folder=self.folder,
             clients=clients,
@@ -134,7 +132,7 @@ class PredictionStore(ClassificationStore):
             odds=None if log_odds is None else np.exp(log_odds, dtype=np.float32),
             class_counts=read("class_prior", self.num_classes),
             mask=None if present.all() else present,
-            coverage=None if classes is None else stack_coverage(classes),
+            coverage=read("classes", self.num_classes, 1),
         )
 
 

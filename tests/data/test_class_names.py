@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedkd.data.class_names import names_as_words
+from fedkd.data.class_overlap import names_as_words
 
 
 @pytest.mark.parametrize(

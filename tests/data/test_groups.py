@@ -2,6 +2,7 @@
 
 import json
 from itertools import combinations
+from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -14,6 +15,7 @@ from fedkd.app.deploy.approval.decisions import review_plan
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.data.samples import Samples
+from fedkd.data.schema import DataSchema
 from fedkd.data.split.federated_data import split_federation
 from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.text import Texts
@@ -152,7 +154,8 @@ def test_repeating_each_person_does_not_narrow_the_interval():
 
 def test_record_level_privacy_warns_that_it_does_not_cover_a_person():
     privacy = {"epsilon": 3, "unit": "record"}
-    federation = build_federation(scenario(visits(), {"privacy": privacy}), 0)
+    DataSchema.from_dict({"fields": [{"name": "m0", "type": "number"}]}).write(Path("schema.json"))
+    federation = build_federation(scenario(visits(), {"privacy": privacy}, schema="schema.json"), 0)
     (warning,) = (w for w in federation.warnings if w.code == "person_not_covered")
     assert warning.details["max_records"] == 8
 

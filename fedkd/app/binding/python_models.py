@@ -97,7 +97,8 @@ def _model_table(value: Any, key: str) -> Any:
     table = value if isinstance(value, dict) else {"model": value}
     model = table.get("model")
     is_student = key == "student"
-    if isinstance(model, str) and _is_checkpoint(model):
+    if isinstance(model, Path) or (isinstance(model, str) and _is_checkpoint(model)):
+        model = str(model)
         if not is_student:
             return table | {"model": "frozen", "name": model}
         raise ArgumentError(
@@ -126,8 +127,9 @@ def _model_table(value: Any, key: str) -> Any:
 
 
 def _is_checkpoint(name: str) -> bool:
-    """Tell a Hub ID, which is "owner/name", or a model directory from the name of a model type."""
-    return "/" in name or (MODELS.find(name) is None and any(Path(name).glob("*.json")))
+    """Tell a Hub ID, which is "owner/name", or a saved model from the name of a model type."""
+    is_saved = Path(name).is_file() or any(Path(name).glob("*.json"))
+    return "/" in name or (is_saved and MODELS.find(name) is None)
 
 
 def _is_estimator(value: object) -> bool:

@@ -29,7 +29,11 @@ from fedkd.app.deploy.approval.job_checks import (
 )
 from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.obstacles import Obstacles
-from fedkd.app.deploy.approval.review import describe_cost, describe_plan, describe_student_coverage
+from fedkd.app.deploy.approval.review import (
+    check_models_on_private_data,
+    describe_cost,
+    describe_plan,
+)
 from fedkd.app.deploy.approval.schema import check_categories, job_schema
 from fedkd.app.deploy.approval.terms import describe_changes, summarize_terms
 from fedkd.app.deploy.enrollment import Invitation
@@ -48,7 +52,7 @@ from fedkd.federation.privacy.allow_list import SHARED_NOISE
 from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
 from fedkd.federation.protocol.job import Job
-from fedkd.models import filter_settings
+from fedkd.models import filter_settings, is_pretrained
 from fedkd.text import sanitize
 
 Table = dict[str, Any]
@@ -165,7 +169,7 @@ def set_up_client(
         plan.notes += plan.seeds[0].setup.check_teacher()
     settings = list(describe_changes(job, None))
     releases = [*describe_plan(plan), *describe_combinations(plan)]
-    releases += [line for line in describe_student_coverage(plan) if line not in releases]
+    releases += [line for line in check_models_on_private_data(plan) if line not in releases]
     size = plan.seeds[0].config.declared_samples or len(plan.private)
     cost = list(describe_cost(plan))
     rest = [*releases, *_describe_client(plan, values, size)]
@@ -265,12 +269,15 @@ def _proposed_teacher(scenario: Scenario, name: str, overrides: Sequence[str]) -
     if {"teacher", "teacher.model"} & _keys(overrides):
         return {}
     teacher = scenario.plan.teacher.for_client(-1, name)
+    if is_pretrained(teacher.model) and "teacher.name" in _keys(overrides):
+        return {"model": "frozen"}
     if teacher.model not in _PROPOSABLE_TEACHERS:
         raise PolicyError(
             "The job proposes $value as $key, which names code, files or a server.",
             key="teacher.model",
             value=teacher.model,
-            hint="Choose the teacher yourself, with `--set teacher.model=NAME` and its other keys.",
+            hint="Name your saved pipeline or model directory with `--set teacher.name=PATH`, or "
+            "choose another teacher with `--set teacher.model=NAME` and its other keys.",
         )
     return filter_settings(teacher.model_dump(mode="json", exclude_none=True))
 

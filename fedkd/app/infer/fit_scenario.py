@@ -1,7 +1,7 @@
 """The settings that ``fedkd.fit`` infers from its sites."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Any
@@ -22,7 +22,7 @@ from fedkd.app.infer.site_roles import (
 )
 from fedkd.columns.cells import chain_cells
 from fedkd.data.bins import Bins
-from fedkd.data.checks.label_coding import check_classes
+from fedkd.data.checks.label_coding import check_classes, require_labels
 from fedkd.data.labels import LabelSpec, label_type
 from fedkd.data.objects.conversion import class_column
 from fedkd.data.objects.pandas_metadata import declared_order, label_dtypes
@@ -113,9 +113,9 @@ def infer_scenario(
         bins = 0
     bins, guesses = choose_bins(tables, roles, bins)
     notices += guesses
-    if not bins:  # Every run checks the server's classes, whichever entry point it came through.
+    if not bins:
         _refuse_ids(label, (cells[site.key] for site in clients), columns)
-        notices += check_classes({site.key: cells[site.key] for site in clients}, label, labels)
+        require_labels({site.key: cells[site.key] for site in clients}, label)
     if given.features and any(map(len, cells.values())):  # The columns of npz files are numbered.
         roles = replace(roles, features=_declared_features(given.features, roles, columns))
         declared = {*roles.features, label, roles.group}
@@ -124,11 +124,14 @@ def infer_scenario(
     profile, left_out = profile_tables(
         sources[: len(clients)], client_tables, roles, bins, left_out, known_classes=parent.labels
     )
+    if not bins:  # Every run checks the server's classes, whichever entry point it came through.
+        own = dict(zip((site.key for site in clients), profile.site_labels, strict=True))
+        check_classes(own, label, labels, profile.classes)
     if len(clients) < len(sites) and not bins:
         pooled = profile_sources(
             sources, columns, replace(roles, group=None), known_classes=parent.labels
         )
-        profile = replace(profile, class_counts=pooled.class_counts)
+        profile = replace(profile, class_counts=pooled.class_counts, numberings=pooled.numberings)
     class_names = sort_class_names(profile.class_counts)
     positions, conflicts = declared_order([] if bins else dtypes, class_names)
     notices += conflicts
@@ -144,7 +147,7 @@ def infer_scenario(
         settings["data"]["schema"] = schema or draft
     if not bins:
         settings["labels"]["original"] = _original_labels(
-            sites, cells, label, class_names, parent.labels
+            sites, cells, profile.numberings, class_names, parent.labels
         )
     notices += describe_choices(given, roles, left_out, bins, client_tables)
     if draft:
@@ -212,12 +215,13 @@ def tensor_scenario(
     cells = {site.key: site.frames["train"][label].tolist() for site in sites}
     present = {to_label(cell) for part in cells.values() for cell in part}
     class_names = sort_class_names({*present, *parent.labels})
+    original = _original_labels(sites, cells, [None] * len(sites), class_names, parent.labels)
     group = {"group_column": given.group} if given.group else {}
     settings = {
         "name": "fit",
         "clients": clients,
         "data": {"input_type": input_type, "label_column": label, **group},
-        "labels": {"original": _original_labels(sites, cells, label, class_names, parent.labels)},
+        "labels": {"original": original},
     }
     return InferredScenario(settings, [])
 
@@ -288,39 +292,32 @@ def _check_features(sites: Sequence[SiteData], tables: Tables, features: Sequenc
 def _original_labels(
     sites: Sequence[SiteData],
     cells: Mapping[str, Sequence[Any]],
-    label: str,
+    numberings: Sequence[Sequence[str] | None],
     class_names: Sequence[str],
     inherited: Mapping[str, Any],
 ) -> dict[str, Any]:
     """Return the user's label for each class name, or nothing if the names imply the labels."""
-    original = dict(inherited)
-    for site in sites:
-        if site.files:
-            if site.files.files["train"][0].suffix.lower() in (".csv", ".tsv"):
-                continue  # Their cells have no type.
-        elif classes := class_column(site.splits["train"]):
-            return dict(classes.original)
-        elif names := _declared_classes(site.splits["train"], label):
-            if set(class_names) <= set(names):
-                return {name: index for index, name in enumerate(names)}
-            continue  # Its indices leave no room for the classes that it lacks.
-        own = {to_label(cell): cell for cell in cells[site.key]}
-        # One missing label turns a site's integers into floats, so other sites take precedence.
-        original = own | original if label_type(own.values()) == "float" else original | own
-    labels = [original.get(name) for name in class_names]
-    if None in labels or label_type(labels) == "auto":
+    original: dict[str, Any] = {}
+    for site, names in zip(sites, numberings, strict=True):
+        classes = class_column(site.splits.get("train"))
+        if classes or names:
+            numbers = classes.original if classes else {n: i for i, n in enumerate(names or ())}
+            # Its numbers must have room for all classes, and an update keeps its parent's labels.
+            is_complete = classes or numbers.keys() >= set(class_names)
+            if is_complete and numbers.items() >= inherited.items():
+                return dict(numbers)
+        elif not (site.files and site.files.files["train"][0].suffix.lower() in (".csv", ".tsv")):
+            own = {to_label(cell): cell for cell in cells[site.key]}  # Those files have no types.
+            # One missing label turns a site's integers into floats, so other sites take precedence.
+            original = own | original if label_type(own.values()) == "float" else original | own
+    original = LabelSpec(original=original | dict(inherited)).complete(class_names)
+    if not original or label_type(original.values()) == "auto":
         return {}
     labels = LabelSpec(original=original).decode(class_names).tolist()  # in one type
     implied = LabelSpec().decode(class_names).tolist()
     if labels == implied and label_type(labels) == label_type(implied):
         return {}
     return dict(zip(class_names, labels, strict=True))
-
-
-def _declared_classes(frame: Any, label: str) -> Collection[str]:
-    """Return the names of a Dataset's ``ClassLabel`` column, whose cells are indices."""
-    features = getattr(frame, "features", None)
-    return getattr(features[label], "names", ()) if isinstance(features, Mapping) else ()
 
 
 def _describe_strings(name: str, example: str) -> Notice:

@@ -163,13 +163,12 @@ def split_data(scenario: Scenario, seed: int) -> FederatedData:
     plan = scenario.plan
     tables = plan.data, scenario.labels, scenario.clients
     parent = SavedParent.of(scenario, seed)
-    known = parent.class_names if parent else ()
     return split_federation(
         *tables,
         seed,
         scenario.server,
         uses_dp=plan.privacy.uses_dp,
-        known_classes=known,
+        known_classes=parent.labels if parent else None,
         history=Lineage(parent) if parent else None,
     )
 
@@ -561,7 +560,8 @@ def _check_pretrained(
                     teacher, federation.transfer.inputs, federation.class_names
                 )
             if scenario.plan.has_client_data:
-                notes += check_class_order(teacher, client, federation.class_names, table)
+                names = federation.class_names
+                notes += check_class_order(teacher, client.name, client.train, names, table)
     return notes
 
 

@@ -87,6 +87,12 @@ class SavedParent:
         return load_class_names(self.student)
 
     @cached_property
+    def labels(self) -> dict[str, Any]:
+        """The label that it predicts for each class."""
+        labels = LabelSpec.load(self.student).decode(self.class_names).tolist()
+        return dict(zip(self.class_names, labels, strict=True))
+
+    @cached_property
     def spec(self) -> InputSpec:
         """The inputs that it reads."""
         return InputSpec.load(self.student)
@@ -103,11 +109,9 @@ class SavedParent:
     def inheritance(self) -> Inheritance:
         """What ``fedkd.fit`` need not infer again."""
         bins = Bins.load(self.student)
-        labels = LabelSpec.load(self.student).decode(self.class_names).tolist()
-        by_name = {} if bins else dict(zip(self.class_names, labels, strict=True))
         settings = read_parent_settings(self.student)
         return Inheritance(
-            by_name,
+            {} if bins else self.labels,
             self.spec,
             self.schema,
             replace(bins, is_drafted=bool(settings["labels"].get("drafted"))) if bins else 0,

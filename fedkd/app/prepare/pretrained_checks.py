@@ -10,9 +10,9 @@ import numpy as np
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import format_truncated
+from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.split.federated_data import ClientDataset, FederatedData
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.errors import ModelError, Notice, rescope_error_key
 from fedkd.federation.releases import EVALUATION
 from fedkd.models import ModelConfig, TrainableModel
@@ -20,6 +20,7 @@ from fedkd.models.completeness import check_complete
 from fedkd.models.serialization import read_metadata
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
 from fedkd.models.teachers.class_order import find_better_order
+from fedkd.results.seed_warnings import MAY_KNOW_TEST_SET
 
 MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its data
 NUM_SCORED_SAMPLES = 200  # per client, divided among its classes, to check the class order
@@ -89,22 +90,21 @@ def _check_test_leakage(
     if any("train" in files and "test" not in files for files in splits):
         text = (
             "The test set is held out from `data.source`. If the pretrained teachers of "
-            f"{format_truncated(names)} were trained on that data, their scores are too high, "
-            "and comparisons with them are wrong. In that case, provide a separate test split."
+            f"{format_truncated(names)} were trained on that data, their scores are too high, so "
+            "no gain over them is reported. For that, give each site a separate test split."
         )
-        yield Notice(text, code="teacher_may_know_test_set", shareable=True, clients=names)
+        yield Notice(text, code=MAY_KNOW_TEST_SET, shareable=True, clients=names)
 
 
 def check_class_order(
-    teacher: PretrainedTeacher, client: ClientDataset, class_names: Sequence[str], table: str
+    teacher: PretrainedTeacher, client: str, train: Samples, class_names: Sequence[str], table: str
 ) -> Iterator[Notice]:
     """Warn if a teacher would fit its client's labels clearly better with its classes reordered.
 
-    This reads private labels, so it is only for simulations. It cannot be a refusal, since a weak
-    teacher can look the same on a skewed client. The warning gives the better order as a setting
-    in ``table``, the dotted key of that client's teacher.
+    This reads private labels, so it is only for a simulation or the client's operator. It cannot be
+    a refusal, since a weak teacher can look the same on a skewed client. The warning gives the
+    better order as a setting in ``table``, the dotted key of that client's teacher.
     """
-    train = client.train
     seen = np.unique(train.label)
     if not len(seen):
         return
@@ -131,12 +131,12 @@ def check_class_order(
         key = "class_names"
         value = [better.get(name, name) for name in names]
     text = (
-        f"The teacher of {client.name} seems to have its classes in the wrong order, since another "
+        f"The teacher of {client} seems to have its classes in the wrong order, since another "
         "order fits that client's labels far better. If so, it misleads the student, and the "
         "client's gain from joining is unknown. Look up how it was trained. For the classes that "
         f"are common at this client, the better order is `{table}.{key}` = {value}."
     )
-    yield Notice(text, code="permuted_classes", client=client.name, settings={key: value})
+    yield Notice(text, code="permuted_classes", client=client, settings={key: value})
 
 
 def check_server_model(

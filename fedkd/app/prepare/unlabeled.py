@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fedkd.app.scenario.config import Scenario
+from fedkd.data.class_overlap import as_inline_table, find_lookalikes, unite_classes
 from fedkd.data.config import DataConfig
 from fedkd.data.samples import Samples
 from fedkd.data.split.corpus import Corpus, load_unlabeled
@@ -109,7 +110,7 @@ def _read_class_names(teacher: PretrainedTeacher, inputs: Sequence[Any]) -> tupl
 
 
 def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tuple[str, ...]:
-    """Return the teachers' common class names after ``label_map``, or () if none has any."""
+    """Return the classes of all teachers after ``label_map``, or () if none has any."""
     found = []
     for teacher in teachers:
         if isinstance(teacher, PretrainedTeacher):
@@ -118,10 +119,14 @@ def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tu
                 message = "The teacher's outputs have no names. List them in order in $key."
                 raise ModelError(message, key="teacher.class_names")
             found.append(tuple(dict.fromkeys(teacher.label_map.get(n, n) for n in names)))
-    if len(set(map(frozenset, found))) > 1:
-        message = "The teachers have different classes: $value."
-        hint = "Align them with `teacher.label_map`, or list all classes in `labels.keep`."
-        if any(map(are_placeholders, found)):
+    united = unite_classes(found) if found else ()
+    has_placeholders = any(map(are_placeholders, found))
+    if united is None or (has_placeholders and len(set(map(frozenset, found))) > 1):
+        message = "The teachers may name the same classes differently: $value."
+        pairs = find_lookalikes(found)
+        line = f" = {as_inline_table(pairs)}" if pairs else ""
+        hint = f"Align them with `teacher.label_map{line}`, or list all classes in `labels.keep`."
+        if has_placeholders:
             hint += " Replace names such as LABEL_0 by setting `teacher.class_names`."
         raise ModelError(message, key="teacher.label_map", value=sorted(set(found)), hint=hint)
-    return found[0] if found else ()
+    return united

@@ -136,8 +136,9 @@ class Summary:
 
     ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
-    ``sites`` compares the first student with each site's own model. ``adversaries`` are the
-    rows of teachers whose predictions a simulated attack has replaced. ``has_teachers`` is False if
+    ``sites`` compares the first student with each site's own model. ``unfair_teachers`` are the
+    rows of simulated attackers and of teachers that may know the test set. ``has_teachers`` is
+    False if
     the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
     are the columns that the scenario asks for, if any. The first is then the primary metric.
     ``stand_in`` names what the students learned from in place of teachers, if anything.
@@ -152,7 +153,7 @@ class Summary:
     methods: tuple[SummaryRow, ...]
     baselines: tuple[SummaryRow, ...]
     sites: SiteSummary | None = None
-    adversaries: frozenset[str] = frozenset()
+    unfair_teachers: frozenset[str] = frozenset()
     has_teachers: bool = True
     table_metrics: tuple[str, ...] = ()
     stand_in: str = ""
@@ -289,11 +290,11 @@ def summarize_metrics(
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
         sites=summarize_sites([result.sites for result in results], results[0].class_names),
-        adversaries=frozenset(
+        unfair_teachers=frozenset(
             TEACHER_PREFIX + name
             for result in results
             for name, client in result.clients.items()
-            if client.get("adversary")
+            if client.get("adversary") or name in result.teachers_that_may_know_test_set
         ),
         has_teachers=results[0].has_teachers,
         stand_in=results[0].stand_in,

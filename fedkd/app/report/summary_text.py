@@ -151,10 +151,13 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     """Return the local-only baseline, or else the mean score of the teachers, if known.
 
     They differ if the teachers add noise or learn from each other.
-    Simulated adversaries are left out, since their poisoned predictions would inflate the gain.
+    Simulated adversaries are left out, since their poisoned predictions would inflate the gain, and
+    so are teachers that may have been trained on the test set.
     """
     row = summary.row(LOCAL_BASELINE)
-    teachers = [teacher for teacher in summary.teachers if teacher.name not in summary.adversaries]
+    teachers = [
+        teacher for teacher in summary.teachers if teacher.name not in summary.unfair_teachers
+    ]
     if row or not teachers:
         return row
     metrics = {}
@@ -183,7 +186,10 @@ def describe_loss_to_alone(
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()
     sites = summary.sites
-    if math.isfinite(summary.students[0].epsilon):
+    if "different_numbering" in map(warning_code, warnings):
+        cause = "labels"
+        remedy = "The sites' different numbering of the classes is the likeliest cause."
+    elif math.isfinite(summary.students[0].epsilon):
         cause = "noise"
         remedy = f"The noise is the likeliest cause. {noise_remedy(is_masked=is_masked)}"
     elif is_update:

@@ -16,6 +16,7 @@ from fedkd._utils.permissions import (
     new_directory_mode,
     set_mode,
 )
+from fedkd._utils.session import SESSION_MODULE
 from fedkd.app.prepare.public_values import check_public_values
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import (
@@ -35,6 +36,7 @@ from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.description import describe_limit
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.models import is_pretrained
 from fedkd.models.hf.hub import download_advice
 
 SETTINGS_FILE = "job.toml"
@@ -83,6 +85,7 @@ def export_job(
     simulated = load_run_scenario(run.scenario).experiments[0]
     values = simulated.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     notices = _remove_simulation(values, simulated, run)
+    notices += _leave_teachers_to_sites(values.get("teacher", {}))
     _keep_public_data(values, simulated)
     schema = None
     with TemporaryDirectory() as temporary:
@@ -165,6 +168,23 @@ def _remove_simulation(values: Table, simulated: AnyScenario, run: RunDirectory)
     return notices
 
 
+def _leave_teachers_to_sites(teacher: Table) -> Iterator[Notice]:
+    """Remove the functions and paths of trained teachers, which exist only on this machine."""
+    for table in (teacher, *teacher.get("override", ())):
+        is_frozen = table.get("model", teacher.get("model")) == "frozen"
+        is_local = is_frozen and Path(table.get("name", "")).expanduser().exists()
+        if is_local or str(table.get("function")).startswith(f"{SESSION_MODULE}:"):
+            sites = ", ".join(table.get("clients", ())) or "each site"
+            for key in table.keys() - {"clients", "override"}:
+                del table[key]
+            table["model"] = "frozen"
+            text = (
+                f"The job does not name the trained teacher of {sites}. The site does that when it "
+                "joins, with `--set teacher.name=PATH` and any other keys of that teacher."
+            )
+            yield Notice(text, code="own_teacher")
+
+
 def _keep_public_data(values: Table, simulated: AnyScenario) -> None:
     """Name the transfer set, or raise ``ScenarioError`` if it came from the sites' own files."""
     data = simulated.plan.data
@@ -226,10 +246,13 @@ def _declare_inputs(
 
 def _keep_choices(values: Table, simulated: Scenario) -> None:
     """State the automatic choices that would come out differently without the simulation's data."""
-    if simulated.plan.algorithm.name == "anchored" and values["data"].get("labeled") is False:
+    algorithm = simulated.plan.algorithm
+    if algorithm.name == "anchored" and values["data"].get("labeled") is False:
         # The job's default is a single round, which would refuse the settings of the rounds.
         set_value(values, "algorithm.name", "anchored")
     for key, value in _choices(simulated).items():
+        if key == "teacher.model" and is_pretrained(value):
+            continue
         if _choices(parse_scenario(deepcopy(values), SETTINGS_FILE))[key] != value:
             set_value(values, key, value)
 

@@ -98,7 +98,10 @@ def inherit_inputs(values: Table, student: Path, snapshots: Path) -> None:
     settings = read_parent_settings(student)
     privacy = parse_config(PrivacyConfig, stated, "privacy")
     spec = InputSpec.load(student)
-    data.setdefault("label_column", LabelSpec.load(student).column)
+    predicted = LabelSpec.load(student)
+    data.setdefault("label_column", predicted.column)
+    if predicted.original:
+        labels.setdefault("original", dict(predicted.original))
     if not data.keys() & INPUT_KEYS:
         data |= _input_keys(spec)
     # Without the column, a budget would protect each row of a person, and no longer the person.

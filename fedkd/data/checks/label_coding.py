@@ -1,45 +1,65 @@
 """The check that the sites, and a server with labeled data, code their labels alike."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fedkd.columns.cells import to_cells
 from fedkd.data.checks.quality_checks import canonical_name
+from fedkd.data.class_overlap import as_inline_table, find_lookalikes, group_by_classes
+from fedkd.data.class_table import ClassTable
 from fedkd.data.labels import LabelSpec
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name, to_label
 from fedkd.data.samples import format_truncated
-from fedkd.data.schema.categories import merge_letter_cases
 from fedkd.errors import DataError, Notice
 
 Names = tuple[str, ...]
+_MAX_PAIRS = 5
+
+
+def require_labels(cells: Mapping[str, Sequence[Any]], label: str) -> None:
+    """Refuse a site whose ``cells`` of the column ``label`` are all empty. Array files have none."""
+    for key, values in cells.items():
+        try:
+            has_labels = any(map(to_label, to_cells(values).coded.values))
+        except TypeError:
+            has_labels = False
+        if len(values) and not has_labels:
+            message = "$key has no usable label in the column $value."
+            raise DataError(message, key=key, value=label, hint="Label it, or leave it out.")
 
 
 def check_classes(
-    cells: Mapping[str, Sequence[Any]], label: str, settings: Mapping[str, Any]
-) -> list[Notice]:
+    classes: Mapping[str, Names], label: str, settings: Mapping[str, Any], table: ClassTable
+) -> None:
     """Refuse labels whose union would have one outcome as two classes, such as "yes" and "Y".
 
-    Sites may lack classes, as under label skew. That is only a warning if no site has them all.
-
     Args:
-        cells: The labels of each site, by its key in messages.
+        classes: The labels that each site has, by its key in messages.
         label: Name of the label column.
         settings: The overrides of ``labels``. Its ``rename`` is applied first, and its ``keep``
             declares the classes, so that nothing needs to be inferred.
+        table: The declared classes. A site that has no others is beyond doubt.
 
     Raises:
-        DataError: If a site has no labels, or seems to use another coding than the others.
+        DataError: If a site seems to use another coding than the others.
     """
     rename = settings.get("rename")
-    classes = _read_classes(cells, label, rename if isinstance(rename, Mapping) else {})
-    return [] if settings.get("keep") else check_coding(classes, label, suspects=list(classes))
+    pairs = rename.items() if isinstance(rename, Mapping) else ()
+    given = {to_class_name(str(old)): str(new) for old, new in pairs}
+    lists = [{given.get(name, name) for name in own} for own in classes.values()]
+    spellings = table.spellings(lists)
+    named = {
+        key: sort_class_names(spellings.get(name, name) for name in own)
+        for key, own in zip(classes, lists, strict=True)
+    }
+    if not settings.get("keep"):
+        suspects = [key for key, own in named.items() if not table.names.issuperset(own)]
+        check_coding(named, label, suspects=suspects)
 
 
-def check_coding(
-    classes: Mapping[str, Names], label: str, *, suspects: Sequence[str]
-) -> list[Notice]:
-    """Compare the classes of some sites with the others', and warn if no site has them all.
+def check_coding(classes: Mapping[str, Names], label: str, *, suspects: Sequence[str]) -> None:
+    """Compare the classes of some sites with the others'. Sites may well lack classes.
 
     Args:
         classes: The sorted and renamed classes of each site, by its key in messages.
@@ -55,40 +75,58 @@ def check_coding(
         own = classes[key]
         usual = _usual_classes(counts - Counter(own), num_peers=len(classes) - 1)
         if usual and (_has_other_type(own, usual) or (is_incomplete and _is_recoded(own, usual))):
-            raise DataError(
-                f"The label column $value has {format_truncated(own)} in $key, but "
-                f"{format_truncated(usual)} elsewhere.",
-                key=key,
-                value=label,
-                code="different_coding",
-                hint=f"Use one coding at all sites. If there really are {len(counts)} classes, "
-                "list them in `labels.keep`.",
-            )
-    if classes and is_incomplete:
-        found = format_truncated([f"`{k}` ({format_truncated(n)})" for k, n in classes.items()])
-        text = f"No site has all {len(counts)} classes of {label!r}. Check their coding: {found}."
-        return [Notice(text, code="different_classes")]
-    return []
+            raise _coding_error(key, own, usual, label)
 
 
-def _read_classes(
-    cells: Mapping[str, Sequence[Any]], label: str, rename: Mapping[Any, Any]
-) -> dict[str, Names]:
-    """Return the renamed classes of each site that has cells, which array files do not."""
-    new_names = {to_class_name(str(old)): str(new) for old, new in rename.items()}
-    classes = {}
-    for key, values in cells.items():
-        try:
-            names = set(map(to_label, to_cells(values).coded.values)) - {""}
-        except TypeError:
-            names = set()
-        if names:
-            classes[key] = sort_class_names({new_names.get(name, name) for name in names})
-        elif len(values):
-            message = "$key has no usable label in the column $value."
-            raise DataError(message, key=key, value=label, hint="Label it, or leave it out.")
-    merged = merge_letter_cases(classes.values())
-    return {key: sort_class_names(merged.get(n, n) for n in own) for key, own in classes.items()}
+def compare_classes(
+    classes: Mapping[str, Names], table: ClassTable, label: str
+) -> Iterator[Notice]:
+    """Warn of names that may be one class, and of sites that no class connects.
+
+    Args:
+        classes: The renamed classes of each site, by its name.
+        table: The declared classes.
+        label: Name of the label column.
+
+    Raises:
+        DataError: If a site's labels are of another type than any parent's classes.
+    """
+    inherited = tuple(table.inherited)
+    for key, own in classes.items() if inherited else ():
+        if _has_other_type(own, inherited) and not table.names.issuperset(own):
+            raise _coding_error(key, own, inherited, label, place="in the parent")
+    if pairs := find_lookalikes([*classes.values(), inherited])[:_MAX_PAIRS]:
+        listed = ", or ".join(f"{one!r} and {other!r}" for one, other in pairs)
+        text = (
+            f"No site has both {listed}. They are treated as different classes. If they mean the "
+            f"same, set `labels.rename = {as_inline_table(pairs)}`."
+        )
+        yield Notice(text, code="similar_classes", pairs=pairs)
+    groups = group_by_classes(classes.values())
+    if len(groups) > 1 and not inherited:  # In an update, a site may bring only a new class.
+        one, other = (list(classes)[group[0]] for group in groups[:2])
+        text = (
+            f"{one} ({format_truncated(classes[one])}) and {other} "
+            f"({format_truncated(classes[other])}) have no class in common. If they only name "
+            "their classes differently, align them with `labels.rename`."
+        )
+        yield Notice(text, code="disjoint_classes")
+
+
+def _coding_error(
+    key: str, own: Names, usual: Names, label: str, place: str = "elsewhere"
+) -> DataError:
+    pairs = find_lookalikes([own, usual])
+    mapping = f", as with `labels.rename = {as_inline_table(pairs)}`" if pairs else ""
+    return DataError(
+        f"The label column $value has {format_truncated(own)} in $key, but "
+        f"{format_truncated(usual)} {place}.",
+        key=key,
+        value=label,
+        code="different_coding",
+        hint=f"Use one coding at all sites{mapping}. If these really are different classes, list "
+        "them all in `labels.keep`.",
+    )
 
 
 def _usual_classes(counts: Mapping[str, int], num_peers: int) -> Names:

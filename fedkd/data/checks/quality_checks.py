@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from decimal import Decimal, InvalidOperation
-from itertools import chain, combinations
+from itertools import chain
 
 import numpy as np
 
@@ -117,21 +117,6 @@ def find_rare_labels(sources: Sequence[Source], names: Sequence[str]) -> list[st
         message = f"Classes with very few training samples lower macro-F1: {listed}. {hint}"
         warnings.append(Notice(message, code="rare_classes", shareable=True, classes=rare))
     return warnings
-
-
-def find_disjoint_sources(sources: Sequence[Source]) -> list[str]:
-    """Warn about sources with no class in common, which suggests inconsistent class names."""
-    warnings: list[str] = [
-        Notice(
-            f"{one.name} ({format_truncated(one.classes)}) and {other.name} "
-            f"({format_truncated(other.classes)}) have no class in common. "
-            "Use `labels.rename` to align their class names.",
-            code="disjoint_classes",
-        )
-        for one, other in combinations(sources, 2)
-        if not {*one.classes} & {*other.classes}
-    ]
-    return warnings[:_MAX_WARNINGS]
 
 
 def find_unknown_names(labels_config: LabelsConfig, names: Sequence[str]) -> list[str]:

@@ -148,6 +148,7 @@ class Source:
         warnings: Warnings raised while reading, such as for dropped rows.
         splits: Names of all splits, including those that were not read.
         classes: Declared or observed classes, which ``rename_classes`` fills in.
+        has_numbers: Whether its user knows the classes by their numbers, as in a ``ClassLabel``.
     """
 
     name: str
@@ -158,6 +159,7 @@ class Source:
     warnings: tuple[str, ...]
     splits: tuple[str, ...]
     classes: tuple[str, ...] = ()
+    has_numbers: bool = False
 
 
 def split_key(key: str, split: str) -> str:
@@ -284,7 +286,8 @@ def read_source(
         classes = tuple(dict.fromkeys([*classes, *others]))
     tables, warnings = clean_tables(raw, origins, columns, names or classes)
     values, points = (recipe.points, recipe.coordinates) if recipe else (None, None)
-    return Source(resolved.name, tables, names or classes, values, points, warnings, available)
+    source = Source(resolved.name, tables, names or classes, values, points, warnings, available)
+    return replace(source, has_numbers=bool(classes and not names))
 
 
 def read_table(

@@ -3,8 +3,8 @@
 import re
 import tomllib
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from itertools import chain, filterfalse, permutations
 from pathlib import Path
@@ -15,6 +15,7 @@ import numpy as np
 from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import IDENTIFIER, matches, name_columns
 from fedkd.data.bins import Bins
+from fedkd.data.class_table import ClassTable
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
@@ -86,6 +87,9 @@ class DataProfile(ColumnRoles):
             those of the first.
         bins: The classes of a continuous target.
         label_schema: The declaration of that target, if plain numbers do not describe it.
+        classes: The declared classes.
+        site_labels: The distinct labels of each source, before they are looked up there.
+        numberings: The classes of each source whose user knows them by their numbers, else None.
     """
 
     num_samples: int
@@ -97,6 +101,9 @@ class DataProfile(ColumnRoles):
     inputs: Inputs
     bins: Bins | None = None
     label_schema: DataSchema | None = None
+    classes: ClassTable = field(default_factory=ClassTable)
+    site_labels: Sequence[tuple[str, ...]] = ()
+    numberings: Sequence[Sequence[str] | None] = ()
 
     @property
     def unused(self) -> list[str]:
@@ -327,7 +334,7 @@ def profile_sources(
     bins: Bins | None = None,
     label_schema: DataSchema | None = None,
     *,
-    known_classes: Collection[str] = (),
+    known_classes: Mapping[str, Any] | None = None,
 ) -> DataProfile:
     """Read the training splits as a run would, and summarize them.
 
@@ -337,7 +344,7 @@ def profile_sources(
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
         label_schema: The notation and missing-value codes of a continuous label.
-        known_classes: Classes that count even without samples.
+        known_classes: A parent's label for each class, which counts even without samples.
 
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
@@ -362,10 +369,15 @@ def profile_sources(
         names = replace(names, inputs_required=not is_table or len(sources) == 1)
     elif roles.input_type != "table":
         names = replace(names, input_type=roles.input_type)
-    tables = [read_source(source, names, ("train",)).tables["train"] for source in sources]
-    merged = merge_letter_cases((table.label or () for table in tables), known_classes)
-    labels = Counter(merged.get(label, label) for table in tables for label in table.label or ())
-    labels.update(dict.fromkeys(known_classes, 0))
+    loaded = [read_source(source, names, ("train",)) for source in sources]
+    tables = [source.tables["train"] for source in loaded]
+    classes = ClassTable.of(known_classes or {}, (source.class_names for source in loaded))
+    counts = [Counter(table.label or ()) for table in tables]
+    spellings = classes.spellings(counts)
+    labels = Counter[str]()
+    for label, count in chain(*(own.items() for own in counts)):
+        labels[spellings.get(label, label)] += count
+    labels.update(dict.fromkeys(classes.inherited, 0))
     check_num_classes(
         roles.label, labels, [n for n in columns if n not in (roles.text, roles.label)]
     )
@@ -383,6 +395,9 @@ def profile_sources(
         num_samples=num_samples,
         num_records=len(set(chain(*records))) if counts_copies else num_samples,
         class_counts=labels,
+        classes=classes,
+        site_labels=[tuple(own) for own in counts],
+        numberings=[source.class_names if source.has_numbers else None for source in loaded],
         domain_counts={} if roles.domain is None else Counter(d for t in tables for d in t.domain),
         columns=tuple(columns),
         inputs=inputs,

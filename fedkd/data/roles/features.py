@@ -131,7 +131,7 @@ def profile_tables(
     bins: Bins | None,
     left_out: Mapping[str, str],
     *,
-    known_classes: Collection[str] = (),
+    known_classes: Mapping[str, Any] | None = None,
 ) -> tuple[DataProfile, dict[str, str]]:
     """Summarize the data in its chosen roles, and say why each unused column is left out.
 
@@ -141,7 +141,7 @@ def profile_tables(
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
         left_out: The reasons that are already known, by column.
-        known_classes: Classes that count even without samples.
+        known_classes: A parent's label for each class, which counts even without samples.
     """
     columns = merge_columns(list(tables.values()))
     label_schema = questions.target_schema(tables.values(), roles) if bins else None

@@ -3,13 +3,14 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import repeat
+from typing import Any
 
 import numpy as np
 
 from fedkd.columns.cells import release_memory
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.checks import quality_checks
-from fedkd.data.checks.label_coding import check_coding
+from fedkd.data.checks.label_coding import check_coding, compare_classes
 from fedkd.data.class_names import (
     drop_unknown_outcomes,
     filter_class_names,
@@ -19,6 +20,7 @@ from fedkd.data.class_names import (
     rename_classes,
     resolve_rename,
 )
+from fedkd.data.class_table import ClassTable
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import match_letter_case, sort_class_names, to_class_name
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
@@ -81,7 +83,7 @@ def load_corpus(
     server: ServerConfig | None = None,
     *,
     uses_dp: bool = False,
-    known_classes: Sequence[str] = (),
+    known_classes: Mapping[str, Any] | None = None,
     history: History | None = None,
 ) -> Corpus:
     """Read the data sources of a scenario and merge them.
@@ -97,7 +99,7 @@ def load_corpus(
         server: The settings of any labeled data on the server. Its split is read too, and its own
             source can add classes.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
-        known_classes: The classes of a parent, which remain even if no source has them.
+        known_classes: A parent's label for each of its classes, which remain even without samples.
         history: Which samples the earlier students of an update have seen.
 
     Raises:
@@ -115,25 +117,25 @@ def load_corpus(
         if server and server.source
         else None
     )
-    rename = resolve_rename(
-        [*sources, own] if own else sources, labels_config.rename, known_classes
-    )
+    labeled = [*sources, own] if own else sources
+    table = ClassTable.of(known_classes or {}, (source.class_names for source in labeled))
+    inherited = tuple(table.inherited)
+    rename = resolve_rename(labeled, labels_config.rename, table)
     renamed = [rename_classes(source, rename) for source in sources]
     own = rename_classes(own, rename) if own else None
     warnings = [text for source in sources for text in source.warnings]
-    warnings += _check_server_classes(renamed, own, data, labels_config)
-    all_names, is_alphabetical = _all_classes(renamed, own, labels_config, known_classes)
+    _check_server_classes(renamed, own, data, labels_config)
+    all_names, is_alphabetical = _all_classes(renamed, own, labels_config, inherited)
     names = filter_class_names(all_names, labels_config.keep)
-    names = drop_unknown_outcomes(names, sources, labels_config, known_classes)
+    names = drop_unknown_outcomes(names, sources, labels_config, inherited)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
     warnings += quality_checks.find_missing_value_markers(sources, data.label_column, names)
     warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
     warnings += quality_checks.find_rare_labels(renamed, names)
-    # In an update, a site may bring only a new class.
-    warnings += quality_checks.find_disjoint_sources(
-        [] if known_classes else [*renamed, *filter(None, [own])]
-    )
+    if not (labels_config.keep or labels_config.bins):
+        classes = {source.name: source.classes for source in filter(None, [*renamed, own])}
+        warnings += compare_classes(classes, table, data.label_column)
     warnings += quality_checks.find_unknown_names(labels_config, all_names)
     warnings += quality_checks.find_unused_splits(sources, split_names, data)
     warnings += _find_missing_split(sources, transfer_split)
@@ -149,7 +151,7 @@ def load_corpus(
     parts = holdout.sources
     warnings += holdout.notices
     if labels_config.keep is None:
-        _check_test_labels(renamed, known_classes)
+        _check_test_labels(renamed, inherited)
     splits = {
         split: concat_datasets(datasets.pop(split) for datasets in parts if split in datasets)
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
@@ -271,20 +273,17 @@ def _training_classes(source: Source) -> tuple[str, ...]:
 
 def _check_server_classes(
     sources: Sequence[Source], own: Source | None, data: DataConfig, labels_config: LabelsConfig
-) -> list[Notice]:
+) -> None:
     """Compare the server's classes with the clients', unless the scenario declares the classes."""
-    if own is None or labels_config.keep or labels_config.bins:
-        return []
-    sites = {source.name: _training_classes(source) for source in sources}
-    return _check_server_coding(own, sites, data.label_column)
+    if own and not (labels_config.keep or labels_config.bins):
+        sites = {source.name: _training_classes(source) for source in sources}
+        _check_server_coding(own, sites, data.label_column)
 
 
-def _check_server_coding(
-    own: Source, others: Mapping[str, tuple[str, ...]], label: str
-) -> list[Notice]:
+def _check_server_coding(own: Source, others: Mapping[str, tuple[str, ...]], label: str) -> None:
     """Refuse the server's renamed labels if they seem to be the ``others`` in another coding."""
     key = "server.source"
-    return check_coding({**others, key: _training_classes(own)}, label, suspects=[key])
+    check_coding({**others, key: _training_classes(own)}, label, suspects=[key])
 
 
 def _all_classes(

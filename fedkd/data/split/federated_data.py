@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -147,7 +148,7 @@ def split_federation(
     server: ServerConfig | None = None,
     *,
     uses_dp: bool = False,
-    known_classes: tuple[str, ...] = (),
+    known_classes: Mapping[str, Any] | None = None,
     history: History | None = None,
 ) -> FederatedData:
     """Load a scenario's data, select the transfer set and partition the rest across clients.
@@ -161,7 +162,7 @@ def split_federation(
         seed: Seed for all splits and the partition.
         server: The settings of the server's labeled data, if it has any.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
-        known_classes: The classes of a parent, which remain even if no source has them.
+        known_classes: A parent's label for each of its classes, which remain even without samples.
         history: Which samples the earlier students of an update have seen. It must be hashable.
 
     Raises:
@@ -203,7 +204,7 @@ def _split(
     environment: object,
     *,
     uses_dp: bool,
-    known_classes: tuple[str, ...],
+    known_classes: Mapping[str, Any] | None,
     history: History | None,
 ) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""

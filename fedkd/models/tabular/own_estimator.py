@@ -19,6 +19,7 @@ import numpy as np
 import pandas as pd
 from sklearn.base import clone
 from sklearn.compose import ColumnTransformer
+from sklearn.dummy import DummyClassifier
 from sklearn.preprocessing import OneHotEncoder
 
 from fedkd._utils.arrays import Float64Array, Int64Array
@@ -44,6 +45,7 @@ from fedkd.models.training.rare_features import RARE_CATEGORY
 
 _KEY = "model.estimator"
 _TOY_SAMPLES_PER_CLASS = 30
+_TOY_WORDS_PER_TEXT = 20
 _Cells = dict[str, Any]  # some cells of one row, by column
 _UNSEEN_CODE = "987654321"  # a category that is valid as a string and as a number
 
@@ -110,18 +112,18 @@ class OwnEstimator:
 
     def fit(
         self,
-        rows: TableRows,
+        rows: Any,
         label: Int64Array,
-        encoder: TableEncoder,
+        encoder: TableEncoder | None,
         class_names: Sequence[str] = (),
         shape: Sequence[int] = (),
     ) -> OwnEstimator:
         """Fit the rows in the first format that the estimator can read.
 
         Args:
-            rows: The training rows.
+            rows: The training rows or texts.
             label: Their class indices, shape (num_samples,).
-            encoder: The public categories, and the encoding of the built-in estimators.
+            encoder: The public categories, and the built-in estimators' encoding. None for texts.
             class_names: The names of all classes, by which ``class_weight`` may refer to them.
             shape: The shape of one sample, if the rows are flattened arrays.
 
@@ -129,10 +131,12 @@ class OwnEstimator:
             ModelError: If it cannot be fitted in any format.
         """
         self.classes_, indices = np.unique(label, return_inverse=True)
+        if len(self.classes_) == 1:  # Most estimators refuse that.
+            self.inner = DummyClassifier()
         for part in _weighted_parts(self.inner):
             part.set_params(class_weight=self._renumber(part.class_weight, class_names))
         errors = []
-        for candidate in self._formats(rows, shape):
+        for candidate in self._formats(rows, shape) if encoder else [None]:
             self.format = candidate
             self.inner = clone(self.inner)
             try:
@@ -144,6 +148,7 @@ class OwnEstimator:
                 self._guard_queries(rows[:1], encoder)
                 return self
         hint = "Check that it fits a site's table without the label, and encodes any strings."
+        hint = hint if encoder else "Check that it fits a list of texts, as `TfidfVectorizer` does."
         cause = f"{type(errors[0]).__name__}: {errors[0]}"
         raise self.error(f"Cannot fit $key $value. {cause}", hint) from errors[0]
 
@@ -181,13 +186,13 @@ class OwnEstimator:
         if accepts_encoding(self.inner) and not is_numeric:
             yield None
 
-    def _guard_queries(self, row: TableRows, encoder: TableEncoder) -> None:
+    def _guard_queries(self, row: TableRows, encoder: TableEncoder | None) -> None:
         """Find the missing values and unseen categories that it refuses, to replace them later.
 
         Queries have the gaps and categories of all sites. Deciding now, rather than when a batch
         fails, keeps each prediction independent of the other rows.
         """
-        if self.format is None:
+        if self.format is None or encoder is None:
             return
         gaps = {name: "" if name in row.categorical else np.nan for name in row.columns}
         if self._refused(row, [gaps]):
@@ -223,10 +228,12 @@ class OwnEstimator:
             return []
         return [change for i, change in enumerate(changes) if not can_predict(queries[i : i + 1])]
 
-    def _features(self, rows: TableRows, encoder: TableEncoder) -> Any:
+    def _features(self, rows: Any, encoder: TableEncoder | None) -> Any:
+        if encoder is None:
+            return list(rows)
         return self.format.convert(rows) if self.format else encoder.transform(rows)
 
-    def predict_proba(self, rows: TableRows, encoder: TableEncoder) -> Float64Array:
+    def predict_proba(self, rows: Any, encoder: TableEncoder | None) -> Float64Array:
         """Return the probabilities of ``classes_``, shape (num_samples, num_seen_classes)."""
         features = self._features(rows, encoder)
         try:
@@ -257,7 +264,7 @@ class OwnEstimator:
 
     @classmethod
     def load(
-        cls, file: Path, record: dict[str, Any], encoder: TableEncoder, num_classes: int
+        cls, file: Path, record: dict[str, Any], encoder: TableEncoder | None, num_classes: int
     ) -> OwnEstimator:
         """Read a file with the types that skops trusts, or that a toy fit of the estimator has.
 
@@ -282,8 +289,12 @@ class OwnEstimator:
             raise corrupt_model_error("estimator", file, str(error)[:200].rstrip(".")) from error
         return estimator
 
-    def _made_up_features(self, encoder: TableEncoder) -> Any:
+    def _made_up_features(self, encoder: TableEncoder | None) -> Any:
         """Return enough rows for a toy fit, in the format that the estimator was fitted on."""
+        if encoder is None:
+            shape = _TOY_SAMPLES_PER_CLASS * len(self.classes_), _TOY_WORDS_PER_TEXT
+            words = np.random.default_rng(0).integers(shape[0] * 2, size=shape)
+            return [" ".join(f"word{number}" for number in row) for row in words]
         count = _TOY_SAMPLES_PER_CLASS * len(self.classes_) + encoder.dim
         if self.format:
             return self.format.convert(self.format.made_up_rows(encoder.probe_rows(), count))

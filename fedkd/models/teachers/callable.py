@@ -52,23 +52,8 @@ class CallableTeacher(PretrainedTeacher):
         return () if source is None else (Path(source),)
 
     def predict_raw(self, inputs: Sequence[Any]) -> NamedProbs:
-        """Call the function and return its class names, if any, and probabilities.
-
-        Raises:
-            ModelError: If a table lacks a column that the model was fitted on.
-            TypeError: If the function does not return a table of numbers.
-        """
-        function = self._function()
-        samples, missing = select_columns(function, to_inputs(inputs).to_python())
-        if missing:
-            raise ModelError(
-                "$key was fitted on the columns $value, which are not among the inputs.",
-                key="teacher.function",
-                value=missing,
-                code="missing_columns",
-                hint="Add them to the data and to `data.input_columns`, or fit it without them.",
-            )
-        return predict_with(function, samples, "teacher.function")
+        """Call the function and return its class names, if any, and probabilities."""
+        return predict_inputs(self._function(), inputs, "teacher.function")
 
     def embed(self, inputs: Sequence[Any]) -> tuple[FloatArray, FloatArray]:
         """Return the embeddings and output weights of a Transformers pipeline or PEFT model."""
@@ -94,6 +79,25 @@ class CallableTeacher(PretrainedTeacher):
                 hint="Install its package or add its directory to PYTHONPATH.",
             ) from error
         return function
+
+
+def predict_inputs(model: Any, inputs: Sequence[Any], key: str) -> NamedProbs:
+    """Apply :func:`predict_with` to a job's inputs, of which a model gets the columns that it reads.
+
+    Raises:
+        ModelError: If a table lacks a column that the model was fitted on.
+        TypeError: If the model does not return a table of numbers.
+    """
+    samples, missing = select_columns(model, to_inputs(inputs).to_python())
+    if missing:
+        raise ModelError(
+            "$key was fitted on the columns $value, which are not among the inputs.",
+            key=key,
+            value=missing,
+            code="missing_columns",
+            hint="Add them to the data and to `data.input_columns`, or fit it without them.",
+        )
+    return predict_with(model, samples, key)
 
 
 def predict_with(model: Any, samples: Any, key: str) -> NamedProbs:

@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
+from fedkd.data.class_overlap import as_inline_table, find_lookalikes
+from fedkd.data.readers.cleaning import match_letter_case
 from fedkd.errors import ArgumentError, ModelError, StructuredError, closest
 
 Names = tuple[str, ...]
@@ -41,9 +43,10 @@ def match_classes(
 ) -> Float64Array:
     """Return the matrix that turns a teacher's probabilities into those of the student's classes.
 
-    Names such as ``LABEL_0`` or ``1`` are never read as positions, because nothing says that the
-    teacher numbered its classes as the student does. But ``LABEL_1`` is how Transformers spells the
-    label 1, so it matches the class ``1`` if the student's classes are exactly those numbers.
+    Letter case does not matter. Names such as ``LABEL_0`` or ``1`` are never read as positions,
+    because nothing says that the teacher numbered its classes as the student does. But ``LABEL_1``
+    is how Transformers spells the label 1, so it matches the class ``1`` if the student's classes
+    are exactly those numbers.
 
     Args:
         names: The teacher's classes, in the order of its outputs.
@@ -69,12 +72,18 @@ def match_classes(
     numbers = [name.removeprefix("LABEL_") for name in mapped]
     if are_placeholders(mapped) and set(numbers) == set(class_names):
         mapped = numbers
+    spellings = match_letter_case(mapped, class_names)
+    if len(set(spellings.values())) == len(spellings):  # Else, the teacher tells two of them apart.
+        mapped = [spellings.get(name, name) for name in mapped]
     matches = np.equal.outer(np.array(mapped, object), np.array(class_names, object))
     unknown = [name for name, row in zip(names, matches, strict=True) if not row.any()]
     if unknown and not (drop and matches.any()):
+        unmatched = [name for name in class_names if name not in mapped]
+        pairs = [p if p[0] in unknown else p[::-1] for p in find_lookalikes([unknown, unmatched])]
+        example = f", such as {as_inline_table(pairs)}" if pairs else ""
         raise error(
             f"The teacher's classes $value are not among the student's ({', '.join(class_names)}). "
-            "Set $key to a mapping from these names to the student's.",
+            f"Set $key to a mapping from these names to the student's{example}.",
             key=key,
             value=unknown,
             code="unmapped_classes",

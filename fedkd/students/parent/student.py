@@ -8,7 +8,7 @@ from typing import Self
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.aggregation.ensemble import smooth_probs
+from fedkd.aggregation.ensemble import AddedTeacher, smooth_probs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.classifier import TrainedClassifier
@@ -19,6 +19,7 @@ from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.student import MAX_VERIFIED_SAMPLES
 from fedkd.students.parent.columns import conform
+from fedkd.students.parent.experience import Experience
 from fedkd.students.parent.start import inherit_weights
 
 # In total variation. Another scaling of the inputs moves a start less, and other inputs far more.
@@ -65,6 +66,15 @@ class Parent:
     def predict(self, samples: Inputs) -> Float64Array:
         """Return the probabilities of its own classes, shape (num_samples, num_old_classes)."""
         return predict_proba(self.student.model, conform(samples, self.student.spec))
+
+    def as_teacher(self, samples: Inputs, default_size: float) -> AddedTeacher:
+        """Return its predictions among the new run's classes, weighted by its samples if known."""
+        probs = np.zeros((len(samples), len(self.class_names)))
+        probs[:, self.classes] = self.predict(samples)
+        saved = Experience.load(self.run.parent_student)
+        size = sum(saved.effective.values()) if saved else default_size
+        has_class = np.isin(np.arange(probs.shape[1]), self.classes)
+        return AddedTeacher("parent", probs, size, classes=has_class)
 
     @single_thread()
     def warm_start(self, setup: StudentSetup, queries: Inputs) -> Classifier | None:

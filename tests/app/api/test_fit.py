@@ -252,7 +252,7 @@ def test_run_takes_a_schema_as_an_object():
     ("sites", "key", "value"),
     [
         (NORTH, "sites", "DataFrame"),
-        ([NORTH], "sites", 1),
+        ([], "sites", 0),
         ({"train": NORTH, "test": SOUTH}, "sites", ["train", "test"]),
         ({"north": NORTH, "south": SOUTH[:0]}, "sites['south']", None),
         ([NORTH, "absent.csv"], "sites[1]", "absent.csv"),

@@ -23,6 +23,7 @@ from tests.end_to_end.small import run
 STORED = Path(__file__).with_name("stored")
 PATTERNS = (
     "scenario.toml",
+    "federation.json",
     "result.json",
     "ledger.jsonl",
     "clients/*/ledger.jsonl",

@@ -24,7 +24,7 @@ def test_curve_averages_seeds_that_stop_at_different_rounds(five_seeds):
         return replace(result, rounds=rounds)
 
     histories = [[0.2, 0.4, 0.1], [0.4, 0.6, 0.8, 0.7]]
-    results = list(map(with_rounds, load_results(five_seeds), histories, strict=True))
+    results = list(map(with_rounds, load_results(five_seeds)[:2], histories, strict=True))
     curve = learning_curve(results, summarize(results))
     assert curve.rounds == pytest.approx({0: 0.3, 1: 0.5, 2: 0.6, 3: 0.4})
     assert curve.last_kept == 2

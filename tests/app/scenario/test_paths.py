@@ -65,7 +65,8 @@ def write(changes=None):
         ("topics.teacher.override", [{"clients": [0], "encoder": "x.py"}]),
     ],
 )
-def test_input_paths_are_relative_to_scenario_file_not_working_directory(key, value):
+def test_input_paths_are_relative_to_scenario_file_not_working_directory(key, value, monkeypatch):
+    monkeypatch.setattr("fedkd.app.scenario.load.inherit_in_simulation", lambda values: None)
     topics = {"teacher": None, "student": None, "method": None} if key.startswith("topics.") else {}
     write({key: value, **topics})
     Path("x.py").touch()

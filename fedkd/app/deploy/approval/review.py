@@ -10,6 +10,7 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.prepare.forecast.noisy_rounds import describe_num_rounds
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
+from fedkd.app.prepare.pretrained_checks import check_class_order
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.samples import format_truncated
@@ -34,6 +35,7 @@ from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model
 from fedkd.models.coverage import TextUse, check_coverage, check_texts
+from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.results.formatting import format_epsilon
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
@@ -343,8 +345,8 @@ def _describe_coverage(plan: JobPlan) -> list[str]:
     return _list_findings(plan, notices)
 
 
-def describe_student_coverage(plan: JobPlan) -> list[str]:
-    """Warn if the job's pretrained student or encoder would lose much of the private texts.
+def check_models_on_private_data(plan: JobPlan) -> list[str]:
+    """Warn of a job's model that would lose much of the texts, or of a teacher's class order.
 
     Call this only for an operator's review, never on the way to an approval. The coordinator chose
     the tokenizer, and a crafted one could take longer on a chosen text.
@@ -367,9 +369,20 @@ def describe_student_coverage(plan: JobPlan) -> list[str]:
                 teacher = TextUse("teacher", parse_teacher(plan.settings.teacher, "teacher"))
                 if student.checkpoint not in (None, teacher.checkpoint):
                     notices += check_texts([student])
+                notices += _check_class_order(plan)
     except Exception as error:  # The job's models are untrusted.
         return [_coverage_failure(error)]
     return _list_findings(plan, notices)
+
+
+def _check_class_order(plan: JobPlan) -> Iterable[Notice]:
+    teacher = parse_teacher(plan.settings.teacher, "teacher")
+    if not (isinstance(teacher, PretrainedTeacher) and plan.uses_teacher):
+        return ()
+    # A function may call an API, and is only meant to see the test samples.
+    samples = plan.private if teacher.model == "frozen" and len(plan.private) else plan.test
+    names = plan.seeds[0].config.class_names
+    return check_class_order(teacher, plan.settings.name, samples, names, "teacher")
 
 
 def _coverage_failure(error: Exception) -> Notice:
