@@ -119,7 +119,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_unconfigure() -> None:
-    gc.unfreeze()  # `tune_gc` decides whether the last collection can be skipped.
+    gc.unfreeze()  # Triton would print its frozen objects as leaks.
 
 
 def seed_global_generators() -> None:

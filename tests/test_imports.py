@@ -94,33 +94,6 @@ def test_the_users_collector_settings_are_restored(own, inside):
         gc.set_threshold(*before)
 
 
-LEFT_OPEN = {
-    "nothing": ("open('out', 'w').write('kept')", True),
-    "a file": ("file = open('out', 'w'); file.write('kept')", False),
-    "a finalizer": (
-        "class Saver:\n    def __del__(self, open=open): open('out', 'w').write('kept')\n"
-        "saver = Saver()",
-        False,
-    ),
-}
-
-
-@pytest.mark.parametrize(("code", "is_skipped"), LEFT_OPEN.values(), ids=LEFT_OPEN)
-def test_last_collection_is_only_skipped_if_no_data_are_lost(code, is_skipped, tmp_path):
-    script = f"""
-import atexit, gc
-atexit.register(lambda: print(gc.get_freeze_count() > frozen))
-frozen = gc.get_freeze_count()
-from fedkd._utils.garbage_collection import rare_collections
-with rare_collections():
-    pass
-{code}
-"""
-    environment = os.environ | {"PYTHONPATH": str(Path(fedkd.__file__).parents[1])}
-    output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=environment)
-    assert (output.strip(), (tmp_path / "out").read_text()) == (b"%r" % is_skipped, "kept")
-
-
 @pytest.mark.slow
 def test_fit_on_texts_and_their_prediction_import_no_scikit_learn(tmp_path):
     code = """
