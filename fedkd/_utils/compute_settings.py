@@ -32,8 +32,7 @@ class RuntimeConfig(BaseConfig):
     deterministic: bool = Field(
         False,
         description="Use deterministic algorithms and, by default, float32 and one thread. All "
-        "backends then give identical students on the same type of CPU. On a GPU, import fedkd "
-        "before you first compute there.",
+        "backends then give identical students on the same type of CPU.",
     )
 
     @property

@@ -14,8 +14,6 @@ DEFAULTS = {
     "HF_UPDATE_DOWNLOAD_COUNTS": "0",
     "ORT_DISABLE_TELEMETRY": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
-    # `run.deterministic` needs this, and older PyTorch reads it at its first product on a GPU.
-    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
 }
 # The modules that copy a variable on import, into a constant of the same name, and its new value.
 _CONSTANTS = {

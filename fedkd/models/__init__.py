@@ -6,7 +6,6 @@ scenario, and validates its settings. The types are in :mod:`.tabular`, :mod:`.b
 model. :mod:`.training` has the training loop.
 """
 
-import os
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -34,11 +33,6 @@ __all__ = [
     "parse_teachers",
     "refuse_teacher_encoder",
 ]
-
-# Clients already run in parallel processes, and tokenizers would warn on every fork.
-os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
-# Since 5.25, Transformers would replace a model's layers with code that it downloads from the Hub.
-os.environ.setdefault("USE_HUB_KERNELS", "0")
 
 MODELS = Registry(
     "fedkd.models",

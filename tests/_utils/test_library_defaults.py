@@ -17,7 +17,6 @@ EXPECTED = {
     "HF_UPDATE_DOWNLOAD_COUNTS": "0",
     "ORT_DISABLE_TELEMETRY": "1",
     "RAY_USAGE_STATS_ENABLED": "0",
-    "CUBLAS_WORKSPACE_CONFIG": ":4096:8",
 }
 PROGRAM = """
 import importlib, json, sys

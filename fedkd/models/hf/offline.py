@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from fedkd._utils.host_process import CALL_VARIABLES
+
 _IS_BLOCKED: ContextVar[bool] = ContextVar("is_hub_blocked", default=False)
 
 
@@ -24,7 +26,8 @@ def without_hub() -> Iterator[None]:
     wants_kernels = os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "TRUE", "YES")
     token = _IS_BLOCKED.set(not wants_kernels)
     try:
-        yield
+        with CALL_VARIABLES:
+            yield
     finally:
         _IS_BLOCKED.reset(token)
 

@@ -49,6 +49,7 @@ def process_state():
         torch.is_inference_mode_enabled(),
         torch.is_autocast_enabled("cpu"),
         torch.get_default_dtype(),
+        torch.get_default_device(),
         torch.get_deterministic_debug_mode(),
         torch.get_rng_state().tolist(),
         len(_global_optimizer_post_hooks),
@@ -62,7 +63,7 @@ def unusual_host():
     set_identity(1, run_id=4242)
     torch.set_default_dtype(torch.float64)
     try:
-        with torch.inference_mode(), torch.no_grad(), torch.autocast("cpu"):
+        with torch.inference_mode(), torch.no_grad(), torch.autocast("cpu"), torch.device("meta"):
             before = process_state()
             yield
             assert process_state() == before and not _global_optimizer_post_hooks

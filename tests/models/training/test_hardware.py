@@ -181,12 +181,3 @@ def test_fork_rng_seeds_and_restores_only_the_chosen_gpu(monkeypatch):
     with fork_rng(7, torch.device("cuda:1")):
         assert [gpu.initial_seed() for gpu in gpus] == [100, 7]
     assert [gpu.initial_seed() for gpu in gpus] == [100, 101]
-
-
-def test_gpu_that_was_used_before_it_could_be_made_deterministic_is_explained():
-    with (
-        raises(ModelError, key="run.deterministic", code="cublas_workspace"),
-        use_runtime(RuntimeConfig(deterministic=True)),
-        hardware.use_hardware(torch.nn.Linear(1, 1), "batch_size"),
-    ):
-        raise RuntimeError("you must set CUBLAS_WORKSPACE_CONFIG=:4096:8")  # as PyTorch 2.6 does
