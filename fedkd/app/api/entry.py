@@ -1,7 +1,6 @@
 """``fedkd.fit``, ``run`` and ``sweep``, the public functions that simulate.
 
-This module is quick to import. Each function first lets the workers' fork server begin its imports,
-and only then does the same in this process.
+This module is quick to import. Each function imports what it needs when it is called.
 """
 
 # `inspect.signature` would evaluate these public annotations, whose types are imported late.
@@ -15,7 +14,6 @@ from fedkd._utils.garbage_collection import rare_collections
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import show_progress
 from fedkd._utils.session import open_session
-from fedkd.app.engines.fork_server import prepare_workers
 from fedkd.errors import Notice
 
 if TYPE_CHECKING:
@@ -135,7 +133,6 @@ def fit(
         >>> fit([north_texts, south_texts], topics=20).student.top_words(5)  # doctest: +SKIP
     """
     arguments = dict(locals())
-    prepare_workers(overrides, n_jobs=n_jobs)
     from fedkd.app.api.fit import fit_sites
 
     return fit_sites(**arguments)
@@ -193,7 +190,6 @@ def run(
         ...     "accuracy" in result.metrics
         True
     """
-    prepare_workers(scenario, overrides)
     from fedkd.app.api.scenarios import simulate, simulating
     from fedkd.app.binding.python_inputs import open_scenario
     from fedkd.app.binding.python_models import with_models
@@ -246,7 +242,6 @@ def sweep(
         >>> results = sweep("heart-disease", {"privacy.epsilon": [1, 3, 8]})  # doctest: +SKIP
         >>> results.plot().savefig("heart.pdf")  # doctest: +SKIP
     """
-    prepare_workers(scenario, overrides)
     from fedkd.app.api.scenarios import simulating
     from fedkd.app.scenario.own_code import report_version
     from fedkd.app.sweep.python_grid import plan_python_sweep

@@ -9,14 +9,12 @@ has finished its imports. Tasks are seeded, so their results are the same wherev
 """
 
 import logging
-import os
 import pickle
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor, wait
-from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager, suppress
+from concurrent.futures import Future, wait
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice, starmap
 from pathlib import Path
@@ -24,11 +22,20 @@ from typing import Any
 
 from fedkd._utils.host_process import own_process
 from fedkd._utils.locks import POLL_SECONDS
+from fedkd._utils.plugins import plugin_hash
 from fedkd._utils.progress import SLOW_SECONDS, log_status
-from fedkd._utils.user_code import RunFunctions, registered_functions, serialize
-from fedkd.app.engines import local_worker
-from fedkd.app.engines.fork_server import WorkerContext, stop_worker_server, worker_server
+from fedkd._utils.user_code import Function, registered_functions, short_name
+from fedkd.app.engines.local_cores import warn_of_one_core
+from fedkd.app.engines.local_worker import Report, WorkerRequest
+from fedkd.app.engines.own_modules import OwnModules, dump_by_value, find_own_modules
 from fedkd.app.engines.turns import TurnTakingEngine
+from fedkd.app.engines.workers import (
+    ForkServer,
+    WorkerCall,
+    WorkerDiedError,
+    WorkerPool,
+    fork_server,
+)
 from fedkd.errors import EngineError
 from fedkd.federation.tasks import ENGINE, Task, TaskSource, use_engine
 
@@ -40,12 +47,10 @@ _SPARE = -1  # in place of a lane's index
 _WAIT_SECONDS = 1.0
 
 
-@dataclass
+@dataclass(frozen=True)
 class _Sent:
     task: Task[Any]
-    lane: int
-    arguments: tuple[Any, ...]
-    future: Future[bytes]
+    call: WorkerCall
 
 
 @dataclass
@@ -54,15 +59,31 @@ class Pools:
 
     Attributes:
         num_lanes: The number of cores to use.
+        is_requested: Whether the user has set that number. Tasks then wait for the fork server,
+            and one that runs in the driver after all says why.
+        server: The fork server, or None if it has failed.
+        by_lane: The pool of each lane.
         lanes: The lane of each client.
         pending: The tasks of each lane that were unfinished when it got its last one.
+        has_warned: Whether a task has said why it runs in the driver.
     """
 
     num_lanes: int
-    context: WorkerContext
-    executors: dict[int, ProcessPoolExecutor] = field(default_factory=dict)
+    is_requested: bool
+    server: ForkServer | None = None
+    by_lane: dict[int, WorkerPool] = field(default_factory=dict)
     lanes: dict[Hashable, int] = field(default_factory=dict)
     pending: dict[int, list[Future[bytes]]] = field(default_factory=dict)
+    has_warned: bool = False
+
+    def is_ready(self) -> bool:
+        """Return whether workers can start."""
+        try:
+            return bool(self.server and self.server.is_ready(None if self.is_requested else 0))
+        except OSError as error:
+            self.server = None
+            self.explain(f"no worker starts ({error})")
+            return False
 
     def choose_lane(self, affinity: Hashable) -> int:
         """Return a client's lane, or for None the one with the fewest unfinished tasks."""
@@ -71,31 +92,21 @@ class Pools:
         load = Counter({lane: sum(not f.done() for f in own) for lane, own in self.pending.items()})
         return min(range(self.num_lanes), key=load.__getitem__)
 
-    def submit(self, lane: int, arguments: tuple[Any, ...]) -> Future[bytes]:
-        """Send a task to a lane. Its worker is replaced if it has died."""
-        with suppress(KeyError, BrokenProcessPool):
-            return self._submit(lane, arguments)
-        is_spare = lane == _SPARE
-        self.executors[lane] = ProcessPoolExecutor(
-            self.num_lanes if is_spare else 1,
-            self.context,
-            local_worker.start_worker,
-            (dict(os.environ), SPARE_NICENESS if is_spare else 0),
-        )
-        return self._submit(lane, arguments)
+    def submit(self, lane: int, request: WorkerRequest) -> WorkerCall:
+        """Send a task to a lane."""
+        assert self.server is not None
+        if lane not in self.by_lane:
+            size, niceness = (self.num_lanes, SPARE_NICENESS) if lane == _SPARE else (1, 0)
+            self.by_lane[lane] = WorkerPool(self.server, size, niceness)
+        call = self.by_lane[lane].submit(pickle.dumps(request))
+        self.pending[lane] = [*(f for f in self.pending.get(lane, ()) if not f.done()), call.reply]
+        return call
 
-    def _submit(self, lane: int, arguments: tuple[Any, ...]) -> Future[bytes]:
-        future = self.executors[lane].submit(local_worker.execute, *arguments)
-        self.pending[lane] = [*(f for f in self.pending.get(lane, ()) if not f.done()), future]
-        return future
-
-    def close(self) -> None:
-        """End all workers now. Their files are written atomically, so a run can resume."""
-        for process in self.context.processes:
-            if process.pid:
-                process.kill()
-        for executor in self.executors.values():
-            executor.shutdown(cancel_futures=True)
+    def explain(self, reason: str) -> None:
+        """Say why a task runs in the driver, once per command."""
+        if self.is_requested and not self.has_warned:
+            self.has_warned = True
+            warn_of_one_core(reason)
 
 
 @dataclass(frozen=True)
@@ -106,6 +117,7 @@ class LocalEngine(TurnTakingEngine):
         pools: The workers.
         plugins: The files that workers must import.
         functions: The registered functions that the scenario may name.
+        own_modules: The user's modules, if the scenario runs any code of theirs.
         uses_workers: If false, this part of a command runs in the driver, such as one trial.
         overlaps: Whether seeds, rows and folds may overlap.
         sources: Return this run's tasks that can start before their results are needed.
@@ -114,7 +126,8 @@ class LocalEngine(TurnTakingEngine):
 
     pools: Pools
     plugins: tuple[str, ...] = ()
-    functions: RunFunctions = field(default_factory=RunFunctions)
+    functions: dict[str, Function] = field(default_factory=dict)
+    own_modules: OwnModules = field(default_factory=dict)
     uses_workers: bool = True
     overlaps: bool = True
     sources: list[TaskSource] = field(default_factory=list)
@@ -144,9 +157,13 @@ class LocalEngine(TurnTakingEngine):
             raise
         finally:
             # A task that has begun must end before its caller repeats it, or deletes its files.
-            futures = [c.future for c in started if isinstance(c, _Sent) and not c.future.cancel()]
-            if futures and not self.stopped.is_set():
-                wait(futures)
+            # To wait for its result instead would hold up a Ctrl-C in that caller.
+            calls = [sent.call for sent in started if isinstance(sent, _Sent)]
+            for abandoned in calls:
+                abandoned.is_abandoned.set()
+            running = [abandoned.reply for abandoned in calls if not abandoned.reply.cancel()]
+            if not self.stopped.is_set():
+                wait(running)
 
     def coordinate[Result](
         self, function: Callable[..., Result], calls: Iterable[tuple[Any, ...]]
@@ -173,7 +190,7 @@ class LocalEngine(TurnTakingEngine):
 
     @property
     def _can_send(self) -> bool:
-        return self.uses_workers and self.pools.context.server.is_ready
+        return self.uses_workers and self.pools.is_ready()
 
     def _start_ahead(self) -> None:
         for task in chain.from_iterable(source() for source in self.sources if self._can_send):
@@ -181,67 +198,94 @@ class LocalEngine(TurnTakingEngine):
                 self.ahead[task.output] = call
 
     def _send(self, task: Task[Any], lane: int) -> _Sent | None:
-        """Submit a task, or return None if it cannot be pickled or no worker can start."""
+        """Submit a task, or return None if it cannot be pickled."""
         try:
-            payload = serialize((self.functions, task))
-        except Exception:  # A user's object can raise anything.
+            payload = dump_by_value((self.functions, task), self.own_modules)
+        except Exception as error:  # A user's object can raise anything.
+            self.pools.explain(f"a task cannot be copied to a worker ({error})")
             return None
+        plugins = {file: plugin_hash(file) for file in self.plugins}
         level = logging.getLogger("fedkd").getEffectiveLevel()
-        arguments = (payload, self.plugins, Path.cwd(), level)
-        try:
-            return _Sent(task, lane, arguments, self.pools.submit(lane, arguments))
-        except OSError, EOFError:  # such as a system without shared memory for semaphores
-            self.pools.context.server.is_ready = False
-            return None
+        request = WorkerRequest(payload, plugins, self.own_modules, Path.cwd(), level)
+        return _Sent(task, self.pools.submit(lane, request))
 
-    def _finish[Result](self, call: _Sent | Task[Result]) -> Result:
-        """Return the result of a call, which is repeated once if its worker dies, or run a task."""
-        if isinstance(call, Task):
-            return call.run()
-        if self._has_crashed(call):
-            call.future = self.pools.submit(call.lane, call.arguments)
-        if self._has_crashed(call):
+    def _finish[Result](self, started: _Sent | Task[Result]) -> Result:
+        """Return a worker's result, or run a task that no worker can."""
+        if isinstance(started, Task):
+            self.raise_if_stopped()
+            return started.run()
+        report = self._await_report(started)
+        if report.obstacle:
+            self.pools.explain(f"a worker cannot run a task: {report.obstacle}")
+        result: Result = self._finish(started.task) if report.obstacle else report.deliver()
+        return result
+
+    def _await_report(self, sent: _Sent) -> Report:
+        """Wait for a call to end, and say now and then that it is still running."""
+        start = time.monotonic()
+        while not sent.call.reply.done():
+            with self.waiting():
+                wait([sent.call.reply], _WAIT_SECONDS)
+            if time.monotonic() - start > SLOW_SECONDS:
+                log_status(sent.task.name, f"{time.monotonic() - start:.0f} s")
+        try:
+            report: Report = pickle.loads(sent.call.reply.result())
+        except WorkerDiedError:
             raise EngineError(
-                f"The worker for {call.task.name} died twice, probably from a lack of memory.",
+                f"The worker for {sent.task.name} died twice, probably from a lack of memory.",
                 key="run.n_jobs",
                 code="worker_died",
                 hint="Lower `run.n_jobs`, to 1 for no workers, and repeat the command to resume.",
-            )
-        report: local_worker.Report = pickle.loads(call.future.result())
-        result: Result = call.task.run() if report.is_unreadable else report.deliver()
-        return result
+            ) from None
+        except Exception as error:  # No worker has started, or its reply cannot be unpickled.
+            return Report(obstacle=str(error))
+        return report
 
-    def _has_crashed(self, call: _Sent) -> bool:
-        """Wait for a call to end, and say now and then that it is still running."""
-        start = time.monotonic()
-        while not call.future.done():
-            with self.waiting():
-                wait([call.future], _WAIT_SECONDS)
-            if time.monotonic() - start > SLOW_SECONDS:
-                log_status(call.task.name, f"{time.monotonic() - start:.0f} s")
-        return isinstance(call.future.exception(), BrokenProcessPool)
+
+def _functions_to_send(modules: OwnModules) -> dict[str, Function]:
+    """Return the registered functions, except those of earlier calls that cannot be pickled.
+
+    A task itself carries those of this call.
+    """
+    functions = registered_functions()
+    for name in [name for name in functions if name != short_name(name)]:
+        try:
+            dump_by_value(functions[name], modules)
+        except Exception:  # A user's object can raise anything.
+            del functions[name]
+    return functions
 
 
 @contextmanager
 def open_local(
-    num_lanes: int, plugins: tuple[str, ...], *, has_own_code: bool, waits: bool, overlaps: bool
+    num_lanes: int,
+    plugins: tuple[str, ...],
+    *,
+    has_own_code: bool,
+    is_requested: bool,
+    overlaps: bool,
 ) -> Iterator[None]:
     """Run the tasks of a block on this machine's cores. Nested blocks share the workers.
 
     Args:
         num_lanes: The number of cores to use. With 1, all tasks run in this process.
         plugins: The plugin files that workers must import.
-        has_own_code: Whether workers also need the functions that this process has registered.
-        waits: Whether to wait for the fork server's imports, instead of starting in the driver.
+        has_own_code: Whether workers also need the user's modules and registered functions.
+        is_requested: Whether the user has set the number of cores.
         overlaps: Whether seeds, rows and folds may overlap.
     """
     outer = ENGINE.get()
-    functions = RunFunctions(registered_functions() if has_own_code else {})
-    if isinstance(outer, LocalEngine):
+    if not (isinstance(outer, LocalEngine) or (outer is None and num_lanes > 1)):
+        yield
+        return
+    modules = find_own_modules() if has_own_code and num_lanes > 1 else {}
+    functions = _functions_to_send(modules) if modules else {}
+    if outer is not None:
         inner = replace(
             outer,
             plugins=plugins,
             functions=functions,
+            own_modules=modules,
             uses_workers=num_lanes > 1,
             overlaps=overlaps,
             sources=[],
@@ -250,22 +294,17 @@ def open_local(
         with use_engine(inner):
             yield
         return
-    if outer is not None or num_lanes == 1:
-        if worker_server.cache_info().currsize and not worker_server().has_started.is_set():
-            stop_worker_server()  # It was started in case this command needed it.
-        yield
-        return
-    server = worker_server()
-    if waits:
-        server.has_started.wait()
-    pools = Pools(num_lanes, WorkerContext(server))
+    pools = Pools(num_lanes, is_requested)
     engine = LocalEngine(
-        pools, plugins, functions, overlaps=overlaps, max_runs=RUNS_PER_LANE * num_lanes
+        pools, plugins, functions, modules, overlaps=overlaps, max_runs=RUNS_PER_LANE * num_lanes
     )
-    try:
-        with own_process(), engine.activate():
-            yield
-    finally:
-        pools.close()
-        if server.has_started.is_set() and not server.is_ready:
-            stop_worker_server()  # The next command tries again.
+    with own_process():
+        try:
+            pools.server = fork_server()
+        except OSError as error:
+            pools.explain(f"no worker starts ({error})")
+        try:
+            with engine.activate():
+                yield
+        finally:
+            WorkerPool.close_all(pools.by_lane.values())

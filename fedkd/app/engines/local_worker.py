@@ -1,30 +1,54 @@
-"""Execute a task in a worker of the local engine, and bring its warnings and logs back."""
+"""Execute tasks in a worker of the local engine, and bring their warnings and logs back."""
 
+import gc
 import logging
-import multiprocessing
 import os
 import pickle
 import queue
 import secrets
+import signal
+import sys
 import threading
 import traceback
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from logging.handlers import QueueHandler
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from fedkd._utils.disk import raise_if_disk_full
 from fedkd._utils.logs import collect_warnings, warn_all
-from fedkd._utils.plugins import load_plugins
+from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.progress import disable_progress
 from fedkd._utils.random_state import own_random_state
 from fedkd._utils.session import open_session
-from fedkd._utils.user_code import serialize
+from fedkd._utils.user_code import register, serialize
+from fedkd.app.engines.own_modules import NeedsDriver, OwnModules, load_by_value
 from fedkd.errors import FedkdError, StructuredError
 
 _SHOWN_WARNINGS: dict[Any, Any] = {}  # lets the user's filters show a warning once per place
+
+
+@dataclass(frozen=True)
+class WorkerRequest:
+    """A task, and what a worker must know to run it as the driver would.
+
+    Attributes:
+        payload: The pickled task, after the functions that the driver has registered.
+        plugins: The plugin files to import first, with their hashes in the driver.
+        own_modules: The user's modules, which come by value. Empty if no code of theirs runs.
+        working_dir: The driver's working directory.
+        log_level: The least level of fedkd's log records that the driver shows.
+    """
+
+    payload: bytes
+    plugins: Mapping[str, str | None]
+    own_modules: OwnModules
+    working_dir: Path
+    log_level: int
 
 
 @dataclass
@@ -34,7 +58,7 @@ class Report:
     Attributes:
         result: Its return value.
         error: The exception that it raised instead.
-        is_unreadable: Whether it could not be unpickled, so that the driver must run it.
+        obstacle: Why the worker could not run it, so that the driver must.
         notices: fedkd's warnings.
         warnings: The text, category, file and line of other warnings.
         records: Log records.
@@ -42,7 +66,7 @@ class Report:
 
     result: Any = None
     error: BaseException | None = None
-    is_unreadable: bool = False
+    obstacle: str | None = None
     notices: list[str] = field(default_factory=list)
     warnings: list[tuple[str, type[Warning], str, int]] = field(default_factory=list)
     records: list[logging.LogRecord] = field(default_factory=list)
@@ -63,41 +87,67 @@ class Report:
         return self.result
 
 
-def start_worker(environment: Mapping[str, str], niceness: int) -> None:
-    """Take over the driver's environment variables, and end this process when the driver's does."""
+class _Terminated(BaseException):
+    """Unwinds a worker that has run the user's code, so that Python closes their files."""
+
+
+def serve(requests: Connection, replies: Connection) -> None:
+    """Answer the driver's requests in a newly forked worker, until one of the two is ended."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    # The driver only notices this worker's death if none of its children has the pipes.
+    for pipe in (requests, replies):
+        os.set_inheritable(pipe.fileno(), False)  # positional only
+        os.register_at_fork(after_in_child=pipe.close)
+    messages: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+
+    def listen() -> None:
+        with suppress(EOFError, OSError):
+            while True:
+                messages.put(requests.recv_bytes())
+        os._exit(1)  # The driver has died, perhaps in the middle of a long task.
+
+    threading.Thread(target=listen, daemon=True).start()
+    environment, sys.path[:], niceness = pickle.loads(messages.get())
     os.environ.clear()
-    os.environ.update(environment)
+    os.environ.update(environment, FEDKD_N_JOBS="1")  # A task that calls fedkd has only its core.
     os.nice(niceness)
-
-    def exit_with_driver() -> None:
-        driver = multiprocessing.parent_process()
-        assert driver is not None
-        driver.join()
-        os._exit(1)
-
-    threading.Thread(target=exit_with_driver, daemon=True).start()
+    with suppress(_Terminated, ConnectionError):
+        replies.send(os.getpid())
+        while True:
+            replies.send_bytes(_answer(pickle.loads(messages.get())))
+    gc.unfreeze()  # The preloaded objects may refer to the user's by now.
 
 
-def execute(payload: bytes, plugins: Sequence[str], working_dir: Path, log_level: int) -> bytes:
-    """Run a pickled task, and return its pickled :class:`Report`.
+def _terminate(*_: object) -> NoReturn:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    raise _Terminated
 
-    Args:
-        payload: The task, after the functions that the driver has registered.
-        plugins: Plugin files to import first.
-        working_dir: The driver's working directory.
-        log_level: The least level of fedkd's log records that the driver shows.
-    """
-    os.chdir(working_dir)
+
+def _answer(request: WorkerRequest) -> bytes:
+    """Return the pickled :class:`Report` of a request."""
+    if request.plugins or request.own_modules:
+        signal.signal(signal.SIGTERM, _terminate)
+    try:
+        return serialize(_execute(request))
+    except NeedsDriver as obstacle:
+        return serialize(Report(obstacle=str(obstacle)))
+    except Exception as error:  # Pickling a user's object can raise anything.
+        return serialize(Report(obstacle=f"it cannot be copied ({error})"))
+
+
+def _execute(request: WorkerRequest) -> Report:
+    os.chdir(request.working_dir)
     report = Report()
     records: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
     logging.root.handlers = [QueueHandler(records)]
-    logging.getLogger("fedkd").setLevel(log_level)
+    logging.getLogger("fedkd").setLevel(request.log_level)
+    for file in load_plugins(request.plugins):
+        if plugin_hash(file) != request.plugins[file]:
+            raise NeedsDriver(f"the plugin {file} has been edited since Python imported it")
     with disable_progress(), open_session() as session:
-        try:
-            load_plugins(plugins)
-            _, task = pickle.loads(payload)
-        except Exception:  # such as a class of a module that only the driver can import
-            return serialize(Report(is_unreadable=True))
+        functions, task = load_by_value(request.payload, request.own_modules)
+        for name, function in functions.items():
+            register(function, name)
         session.classes.update(task.classes)
         # As in a new process, a task without a seed must not repeat another one's numbers.
         with (
@@ -108,14 +158,14 @@ def execute(payload: bytes, plugins: Sequence[str], working_dir: Path, log_level
             warnings.simplefilter("default")
             try:
                 report.result = task.run()
-            except Exception as error:
+            except (Exception, KeyboardInterrupt, SystemExit) as error:
                 report.error = _to_portable(error)
     report.warnings = [(str(w.message), w.category, w.filename, w.lineno) for w in caught]
     report.records = [records.get() for _ in range(records.qsize())]
-    return serialize(report)
+    return report
 
 
-def _to_portable(error: Exception) -> Exception:
+def _to_portable(error: BaseException) -> BaseException:
     """Return an exception that survives pickling, which drops its cause and its traceback."""
     if isinstance(error, FedkdError):
         try:

@@ -72,6 +72,7 @@ class TurnTakingEngine(Engine):
         def call(*arguments: Any) -> Result:
             # The new thread must not continue the random numbers of whichever one has just paused.
             with self.turn, use_engine(engine), own_random_state(secrets.randbits(63)):
+                self.raise_if_stopped()  # Ctrl-C may have come while this thread was starting.
                 inherit_thread_limits()
                 return function(*arguments)
 
@@ -97,6 +98,10 @@ class TurnTakingEngine(Engine):
         except KeyboardInterrupt:
             self.stopped.set()
             raise
+        self.raise_if_stopped()
+
+    def raise_if_stopped(self) -> None:
+        """End this thread if the user has interrupted another one."""
         if self.stopped.is_set():
             raise CancelledError
 
@@ -109,6 +114,9 @@ class TurnTakingEngine(Engine):
             self.turn.release()
             try:
                 yield
+            except KeyboardInterrupt:
+                self.stopped.set()  # now, since the thread that has the turn may never wait
+                raise
             finally:
                 self.turn.acquire()
                 restore_thread_limits()

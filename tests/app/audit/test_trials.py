@@ -9,7 +9,7 @@ import pytest
 from fedkd.app.audit import client_audit
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.audit.trials import simulated_trial
-from fedkd.app.engines.fork_server import stop_worker_server, worker_server
+from fedkd.app.engines.workers import stop_fork_server
 from fedkd.attacks.queries import TeacherOutputs, chosen_query_scores
 from fedkd.attacks.scoring import auc
 from fedkd.attacks.statistics import statistic_scores
@@ -86,11 +86,10 @@ def test_workers_attack_the_clients_with_the_same_results(run, monkeypatch):
     assert "reference-model" in expected["membership_pooled"]
     monkeypatch.setenv("FEDKD_N_JOBS", "2")
     try:
-        worker_server().has_started.wait()
         with mock.patch.object(client_audit, "_Attacker", side_effect=AssertionError("driver")):
             assert audit_seed(folder).to_dict() == expected
     finally:
-        stop_worker_server()
+        stop_fork_server()
 
 
 @pytest.mark.slow

@@ -8,18 +8,24 @@ import sys
 import threading
 import time
 import warnings
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.connection import Connection
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pandas as pd
 import psutil
 import pytest
+import torch
 
 import fedkd
 from fedkd._utils.logs import warn_all
-from fedkd.app.engines.fork_server import stop_worker_server, worker_server
+from fedkd._utils.processes import is_alive
 from fedkd.app.engines.local import SPARE_NICENESS, open_local
 from fedkd.app.engines.local_cores import count_lanes
+from fedkd.app.engines.workers import WorkerPool, fork_server, stop_fork_server
+from fedkd.app.run.runner import start_workers
 from fedkd.errors import DataError, EngineError, FedkdWarning, Notice, ScenarioError
 from fedkd.federation.tasks import Task, coordinate, run_ahead, run_tasks
 from tests.end_to_end.small import MIXED_TEACHERS, small
@@ -29,12 +35,12 @@ from tests.errors import raises
 @pytest.fixture(scope="module", autouse=True)
 def _stop_the_server():
     yield
-    stop_worker_server()
+    stop_fork_server()
 
 
 @pytest.fixture
 def engine():
-    with open_local(2, (), has_own_code=False, waits=True, overlaps=True):
+    with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
         yield
 
 
@@ -58,7 +64,12 @@ def test_fork_server_has_no_threads(engine):
     assert psutil.Process(in_worker(os.getppid)).num_threads() == 1
 
 
-def test_task_that_cannot_be_pickled_or_unpickled_runs_in_the_driver(engine):
+def reasons(caught):
+    return [warning.message.code for warning in caught]
+
+
+@pytest.mark.parametrize("obstacle", ["pickling", "unpickling", "result"])
+def test_task_that_cannot_be_copied_runs_in_the_driver_and_says_so_once(obstacle, engine):
     driver = os.getpid()
 
     def load_only_in_the_driver():
@@ -68,8 +79,13 @@ def test_task_that_cannot_be_pickled_or_unpickled_runs_in_the_driver(engine):
         def __reduce__(self):
             return load_only_in_the_driver, ()
 
-    for argument in (threading.Lock(), Local()):
-        assert in_worker(lambda _: os.getpid(), argument) == driver
+    def work(_):
+        return os.getpid(), threading.Lock() if obstacle == "result" else None
+
+    argument = {"pickling": threading.Lock(), "unpickling": Local()}.get(obstacle)
+    with pytest.warns(FedkdWarning) as caught:
+        assert [in_worker(work, argument)[0] for _ in "12"] == [driver, driver]
+    assert reasons(caught) == ["one_core"]
 
 
 def test_warnings_logs_and_tracebacks_reach_the_driver(engine, caplog):
@@ -107,6 +123,100 @@ def test_task_is_repeated_once_if_its_worker_dies(engine, tmp_path):
     with raises(EngineError, key="run.n_jobs", code="worker_died"):
         in_worker(lambda: os.kill(os.getpid(), signal.SIGKILL))
     assert in_worker(int) == 0
+
+
+def test_task_is_repeated_if_its_worker_dies_during_the_reply(engine, tmp_path):
+    def send_half(connection, reply):
+        os.write(connection.fileno(), len(reply).to_bytes(4) + reply[: len(reply) // 2])
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    def work(file):
+        if not file.exists():
+            file.touch()
+            Connection.send_bytes = send_half
+        return bytes(10**6)
+
+    assert in_worker(work, tmp_path / "died") == bytes(10**6)
+
+
+def test_death_of_a_worker_is_noticed_although_its_child_lives_on(engine, tmp_path):
+    def work(file):
+        if file.exists():
+            return int(file.read_text())
+        if (child := os.fork()) == 0:  # like the workers of a DataLoader
+            time.sleep(600)
+        file.write_text(str(child))
+        return os.kill(os.getpid(), signal.SIGKILL)
+
+    child = psutil.Process(in_worker(work, tmp_path / "child"))
+    assert is_alive(child)
+    child.kill()
+
+
+def test_exit_of_a_task_reaches_the_driver(engine):
+    with pytest.raises(SystemExit) as caught:
+        in_worker(sys.exit, 3)
+    assert caught.value.code == 3
+
+
+@pytest.mark.slow
+def test_caller_that_stops_reading_ends_the_running_tasks(engine, tmp_path):
+    def work():
+        (tmp_path / "working").touch()
+        time.sleep(600)
+
+    busy = psutil.Process(in_worker(os.getpid))
+    results = run_tasks([Task(int, (), affinity=1), Task(work, (), affinity=0)])
+    assert next(results) == 0
+    while not (tmp_path / "working").exists():
+        time.sleep(0.01)
+    results.close()
+    assert not is_alive(busy)
+    assert in_worker(os.getpid) not in (busy.pid, os.getpid())
+
+
+@pytest.mark.slow
+def test_interruption_stops_threads_whose_tasks_run_in_the_driver(engine):
+    done = []
+
+    def work():
+        if not done:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        done.append(time.sleep(0.05))
+
+    def call():  # The lock keeps the tasks in the driver.
+        list(run_tasks(Task(lambda _: work(), (threading.Lock(),)) for _ in range(200)))
+
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            list(coordinate(call, [(), ()]))
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert 0 < len(done) < 200
+
+
+@pytest.mark.slow
+def test_run_outlives_its_fork_server_and_the_next_run_starts_another():
+    with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+        worker = in_worker(os.getpid)
+        stop_fork_server()
+        with pytest.warns(FedkdWarning) as caught:
+            pids = list(run_tasks(Task(os.getpid, (), affinity=lane) for lane in (0, 1)))
+    assert (pids, reasons(caught)) == ([worker, os.getpid()], ["one_core"])
+    with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+        assert in_worker(os.getppid) == fork_server().process.pid
+
+
+@pytest.mark.slow
+def test_threads_share_one_fork_server():
+    def parent_of_worker(_):
+        with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+            return in_worker(os.getppid)
+
+    stop_fork_server()
+    with ThreadPoolExecutor(3) as threads:
+        assert set(threads.map(parent_of_worker, range(3))) == {fork_server().process.pid}
 
 
 def test_task_that_started_ahead_runs_once_and_at_a_low_priority(engine, tmp_path):
@@ -174,6 +284,7 @@ BRIEF = {"data.transfer.max_samples": 200, "student.max_steps": 20, "teacher.max
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("error:Training uses one core")
 @pytest.mark.parametrize(
     "options",
     [
@@ -197,13 +308,48 @@ def test_results_do_not_depend_on_the_number_of_jobs(options, tmp_path, monkeypa
         overrides = BRIEF | options["overrides"] | {"run.output_dir": str(tmp_path / str(n_jobs))}
         return fedkd.fit(sites(), **options | {"overrides": overrides}, n_jobs=n_jobs)
 
-    alone, parallel = fit(1), fit(2)
+    with patch.object(WorkerPool, "submit", autospec=True, side_effect=WorkerPool.submit) as submit:
+        alone, parallel = fit(1), fit(2)
     rows = sites()[0]
     assert (alone.student.predict_proba(rows) == parallel.student.predict_proba(rows)).all()
     pd.testing.assert_frame_equal(alone.metrics, parallel.metrics, check_exact=True)
     pd.testing.assert_frame_equal(alone.sites, parallel.sites, check_exact=True)
     assert alone.warnings == parallel.warnings
-    assert worker_server().is_ready
+    assert submit.called
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("executable", ["missing", "false"])
+def test_run_whose_workers_cannot_start_says_so(executable, monkeypatch):
+    stop_fork_server()
+    monkeypatch.setattr(sys, "executable", executable)
+    with (
+        pytest.warns(FedkdWarning) as caught,
+        open_local(2, (), has_own_code=False, is_requested=True, overlaps=True),
+    ):
+        assert in_worker(os.getpid) == os.getpid()
+    assert reasons(caught) == ["one_core"]
+
+
+def test_teacher_function_says_why_it_ignores_the_number_of_jobs(tmp_path):
+    scenario = small(tmp_path, public=True, run={"n_jobs": 2}, teacher=MIXED_TEACHERS)
+    with pytest.warns(FedkdWarning) as caught, start_workers(scenario):
+        assert in_worker(os.getpid) == os.getpid()
+    assert reasons(caught) == ["one_core"]
+
+
+@pytest.mark.slow
+def test_run_that_plans_one_core_starts_no_process(tmp_path, monkeypatch):
+    monkeypatch.delenv("FEDKD_N_JOBS")
+    stop_fork_server()
+    overrides = BRIEF | {"run.output_dir": str(tmp_path), "run.baselines": False}
+    with patch("fedkd.app.engines.workers.ForkServer") as server:
+        fedkd.fit(sites(), student=linear, algorithm="one-shot", overrides=overrides)
+    assert not server.called
+
+
+def linear(num_features, num_classes):
+    return torch.nn.Linear(num_features, num_classes)
 
 
 SCRIPT = """
@@ -214,12 +360,12 @@ from fedkd.federation.tasks import Task, run_tasks
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background jobs ignore it.
 print("started", flush=True)  # A worker must not repeat this, although there is no guard.
 
-def work():
-    pathlib.Path("working").touch()
+def work(name):
+    pathlib.Path(name).touch()
     time.sleep(600)
 
-with open_local(2, (), has_own_code=False, waits=True, overlaps=True):
-    list(run_tasks([Task(work, ()), Task(work, ())]))
+with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+    list(run_tasks([Task(work, ("a",)), Task(work, ("b",))]))
 """
 
 
@@ -232,12 +378,12 @@ def test_no_process_outlives_an_interrupted_or_killed_script(ending, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, tmp_path / "script.py"]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as script:
-        while not Path(folder, "working").exists():
+        while not all(Path(folder, name).exists() for name in "ab"):
             assert script.poll() is None
             time.sleep(0.05)
         children = psutil.Process(script.pid).children(recursive=True)
         script.send_signal(ending)
         assert script.communicate(timeout=60)[0] == "started\n"
-    assert len(children) >= 3
+    assert len(children) == 3  # the fork server and two workers
     _, alive = psutil.wait_procs(children, timeout=30)
     assert all(child.status() == psutil.STATUS_ZOMBIE for child in alive)
