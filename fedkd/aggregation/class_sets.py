@@ -10,7 +10,6 @@ only teacher even if that always answers the class. The *evidence* settles both:
 probability over its own mean. The search starts from it, and it limits a class's frequency.
 """
 
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -19,15 +18,11 @@ from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd.aggregation.chunks import compute_weights
 from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble
 from fedkd.aggregation.means import mixture
-from fedkd.data.class_overlap import group_by_classes
-from fedkd.data.samples import format_truncated
-from fedkd.errors import Notice
 
 NUM_UPDATES = 20
 # Of a class's mean probability to its share of the evidence. That share understates a class that
 # dominates a hard task, so a tighter limit costs accuracy there.
 MAX_FREQUENCY_RATIO = 2.5
-MIN_RELATIVE_COUNT = 0.2  # of the mean class's public samples, below which a class gets a warning
 _MIN_EVIDENCE = 1e-3  # so that no class is ruled out
 _TINY = 1e-12
 
@@ -84,27 +79,3 @@ def _limit_frequencies(probs: Float32Array, limits: Float64Array) -> Float32Arra
 
 def _normalize(values: Float32Array) -> Float32Array:
     return np.asarray(values / values.sum(axis=1, keepdims=True), np.float32)
-
-
-def check_class_sets(predictions: Ensemble, class_names: Sequence[str]) -> Iterator[Notice]:
-    """Say what the teachers' probabilities on these samples cannot settle, if they are merged."""
-    consensus = predictions.consensus
-    if consensus is None:
-        return
-    groups = group_by_classes(np.flatnonzero(row).tolist() for row in consensus.coverage)
-    if len(groups) > 1 and predictions.instance_weights is None:
-        text = (
-            f"The teachers form {len(groups)} groups that have no class in common, so only their "
-            "confidence tells those groups' classes apart. Let them share a class, such as "
-            "'other', or allow 'instance_weights', which say how typical a sample is of a site."
-        )
-        yield Notice(text, code="unconnected_teachers")
-    counts = np.bincount(consensus.probs.argmax(axis=1), minlength=len(class_names))
-    is_rare = (counts < MIN_RELATIVE_COUNT * counts.mean()) & (consensus.coverage < 1).any(axis=0)
-    if names := [class_names[index] for index in np.flatnonzero(is_rare)]:
-        text = (
-            f"The teachers find few or no public samples of {format_truncated(names)}, so the "
-            "student can hardly learn that. Add unlabeled samples of every class, and check that "
-            "no teacher gives the same answer for all samples."
-        )
-        yield Notice(text, code="few_public_samples", classes=names)

@@ -77,7 +77,7 @@ class _ByBias(_ByNorm):
         return num_teachers * math.sqrt(2)  # the simplex's diameter
 
 
-WEIGHTINGS: dict[WeightingScheme, Weighting] = {
+WEIGHTINGS: dict[str, Weighting] = {
     "uniform": Weighting(),
     "size": _BySize(),
     "bias": _ByBias(),
@@ -123,7 +123,7 @@ def scheme_weights(
             np.stack(list(map(scheme.weigh, predictions, shares, vectors, strict=True))) * trust
         )
     if not normalize:
-        return weights
+        return np.asarray(weights)
     all_zero = weights.sum(axis=0) <= 0
     weights = np.where(all_zero, trust, weights)
     weights = np.where(weights.sum(axis=0) <= 0, 1.0, weights)  # no teacher predicted the sample

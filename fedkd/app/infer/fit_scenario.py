@@ -99,13 +99,9 @@ def infer_scenario(
     if clients[0].unnamed_shape is None:  # The columns of an array or of texts have no roles.
         given = parent.complete_roles(given, columns)
     roles, left_out, notices = choose_site_roles(clients, client_tables, given)
-    if (keeps_constants or parent.schema.fields) and roles.features and not roles.text:
-        kept = {
-            *roles.features,
-            *_needed_columns(left_out, parent, keeps_constants=keeps_constants),
-        }
-        roles = replace(roles, features=tuple(name for name in columns if name in kept))
-        left_out = {name: reason for name, reason in left_out.items() if name not in kept}
+    roles, left_out = _keep_needed_columns(
+        roles, left_out, columns, parent, keeps_constants=keeps_constants
+    )
     label = str(roles.label)
     cells = {site.key: tables[f"`{site.key}`"].get(label, ()) for site in sites}
     dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
@@ -169,15 +165,24 @@ def _choose_order(
     return order or (None if parent.spec else {})
 
 
-def _needed_columns(
-    left_out: Mapping[str, str], parent: Inheritance, *, keeps_constants: bool
-) -> list[str]:
-    """Return the columns that were left out, but that a parent or a user's model reads."""
-    return [
+def _keep_needed_columns(
+    roles: ColumnRoles,
+    left_out: dict[str, str],
+    columns: Sequence[str],
+    parent: Inheritance,
+    *,
+    keeps_constants: bool,
+) -> tuple[ColumnRoles, dict[str, str]]:
+    """Take back a table's columns that were left out, but that a parent or a user's model reads."""
+    if not ((keeps_constants or parent.schema.fields) and roles.features and not roles.text):
+        return roles, left_out
+    kept = set(roles.features).union(
         name
         for name, reason in left_out.items()
         if name in parent.columns or (keeps_constants and reason == IS_CONSTANT)
-    ]
+    )
+    roles = replace(roles, features=tuple(name for name in columns if name in kept))
+    return roles, {name: reason for name, reason in left_out.items() if name not in kept}
 
 
 def tensor_scenario(

@@ -18,7 +18,7 @@ _MAX_PAIRS = 5
 
 
 def require_labels(cells: Mapping[str, Sequence[Any]], label: str) -> None:
-    """Refuse a site whose ``cells`` of the column ``label`` are all empty. Array files have none."""
+    """Refuse a site whose ``cells`` of the column ``label`` are all empty, if it has any."""
     for key, values in cells.items():
         try:
             has_labels = any(map(to_label, to_cells(values).coded.values))

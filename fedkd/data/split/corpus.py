@@ -117,26 +117,15 @@ def load_corpus(
         if server and server.source
         else None
     )
-    labeled = [*sources, own] if own else sources
-    table = ClassTable.of(known_classes or {}, (source.class_names for source in labeled))
-    inherited = tuple(table.inherited)
-    rename = resolve_rename(labeled, labels_config.rename, table)
+    table = ClassTable.of(known_classes or {}, (s.class_names for s in [*sources, own] if s))
+    rename = resolve_rename([*sources, own] if own else sources, labels_config.rename, table)
     renamed = [rename_classes(source, rename) for source in sources]
-    own = rename_classes(own, rename) if own else None
     warnings = [text for source in sources for text in source.warnings]
-    _check_server_classes(renamed, own, data, labels_config)
-    all_names, is_alphabetical = _all_classes(renamed, own, labels_config, inherited)
-    names = filter_class_names(all_names, labels_config.keep)
-    names = drop_unknown_outcomes(names, sources, labels_config, inherited)
-    if labels_config.keep is None and is_alphabetical:
-        _reject_position_lists(labels_config, names)
+    names, notices = _choose_classes(
+        renamed, own and rename_classes(own, rename), data, labels_config, table
+    )
     warnings += quality_checks.find_missing_value_markers(sources, data.label_column, names)
-    warnings += quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
-    warnings += quality_checks.find_rare_labels(renamed, names)
-    if not (labels_config.keep or labels_config.bins):
-        classes = {source.name: source.classes for source in filter(None, [*renamed, own])}
-        warnings += compare_classes(classes, table, data.label_column)
-    warnings += quality_checks.find_unknown_names(labels_config, all_names)
+    warnings += notices
     warnings += quality_checks.find_unused_splits(sources, split_names, data)
     warnings += _find_missing_split(sources, transfer_split)
     parts = []
@@ -151,7 +140,7 @@ def load_corpus(
     parts = holdout.sources
     warnings += holdout.notices
     if labels_config.keep is None:
-        _check_test_labels(renamed, inherited)
+        _check_test_labels(renamed, tuple(table.inherited))
     splits = {
         split: concat_datasets(datasets.pop(split) for datasets in parts if split in datasets)
         for split in dict.fromkeys(split for datasets in parts for split in datasets)
@@ -177,6 +166,29 @@ def load_corpus(
         has_given_test_set=any("test" in source.tables for source in sources),
         test_keys=holdout.test_keys,
     )
+
+
+def _choose_classes(
+    sources: Sequence[Source],
+    own: Source | None,
+    data: DataConfig,
+    labels_config: LabelsConfig,
+    table: ClassTable,
+) -> tuple[tuple[str, ...], list[str]]:
+    """Return the classes of the clients' and the server's renamed sources, and any warnings."""
+    inherited = tuple(table.inherited)
+    _check_server_classes(sources, own, data, labels_config)
+    all_names, is_alphabetical = _all_classes(sources, own, labels_config, inherited)
+    names = filter_class_names(all_names, labels_config.keep)
+    names = drop_unknown_outcomes(names, sources, labels_config, inherited)
+    if labels_config.keep is None and is_alphabetical:
+        _reject_position_lists(labels_config, names)
+    warnings = quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
+    warnings += quality_checks.find_rare_labels(sources, names)
+    if not (labels_config.keep or labels_config.bins):
+        classes = {source.name: source.classes for source in [*sources, own] if source}
+        warnings += compare_classes(classes, table, data.label_column)
+    return names, warnings + quality_checks.find_unknown_names(labels_config, all_names)
 
 
 def _refuse_misread_cells(inputs: Inputs, key: str, data: DataConfig) -> None:

@@ -82,7 +82,7 @@ class CallableTeacher(PretrainedTeacher):
 
 
 def predict_inputs(model: Any, inputs: Sequence[Any], key: str) -> NamedProbs:
-    """Apply :func:`predict_with` to a job's inputs, of which a model gets the columns that it reads.
+    """Apply :func:`predict_with` to a job's inputs, or to the columns that the model reads.
 
     Raises:
         ModelError: If a table lacks a column that the model was fitted on.
