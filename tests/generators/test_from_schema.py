@@ -92,6 +92,7 @@ def test_student_learns_a_sparse_table_from_probabilities(tmp_path):
     rows = pd.DataFrame(flags.astype(int)).add_prefix("x").assign(label=labels)
     overrides = {"privacy.allow": ["predictions", "unvalidated_rounds"], "algorithm.rounds": 3}
     overrides["data.transfer.max_samples"] = 1000
+    overrides["data.schema"] = schema_of(*[number(0, 1, type="integer")] * WIDTH)
     student = fit(tmp_path, {"a": rows[:400], "b": rows[400:800]}, **overrides)
     assert accuracy(student, rows[800:]) > 0.75  # One class for all rows would give 0.5.
 

@@ -29,7 +29,8 @@ def _find_private_values(scenario: Scenario) -> Iterator[ScenarioError]:
     if schema.is_drafted if schema else _needs_schema(scenario):
         draft = schema.model_copy(update={"description": ""}).to_dict() if schema else None
         remedy = _describe_draft(draft, file) if draft else "`fedkd init` writes a draft to edit."
-        public = "" if uses_dp else "Pass public rows in `data.transfer.source`, or declare them. "
+        rows = "public" if argument_name("data.schema") == "schema" else "data.transfer.source"
+        public = "" if uses_dp else f"Pass public rows in `{rows}`, or declare them. "
         yield ScenarioError(
             f"With {cause}, $key must declare each column's range or categories. They are shared "
             "without noise, so they must not come from the data: a maximum or a rare category can "

@@ -181,9 +181,8 @@ def split_federation(
     environment = (str(Path.cwd()), files, schema, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
-    return _split(
-        texts, seed, environment, uses_dp=uses_dp, known_classes=known_classes, history=history
-    )
+    known = tuple((known_classes or {}).items())
+    return _split(texts, seed, environment, uses_dp=uses_dp, known_classes=known, history=history)
 
 
 def forget_large_splits(federation: FederatedData) -> None:
@@ -204,7 +203,7 @@ def _split(
     environment: object,
     *,
     uses_dp: bool,
-    known_classes: Mapping[str, Any] | None,
+    known_classes: tuple[tuple[str, Any], ...],
     history: History | None,
 ) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
@@ -213,7 +212,13 @@ def _split(
     clients = ClientsConfig.model_validate_json(str(tables[2]))
     server = None if tables[3] is None else ServerConfig.model_validate_json(tables[3])
     corpus = load_corpus(
-        data, labels, seed, server, uses_dp=uses_dp, known_classes=known_classes, history=history
+        data,
+        labels,
+        seed,
+        server,
+        uses_dp=uses_dp,
+        known_classes=dict(known_classes),
+        history=history,
     )
     transfer_split = split_transfer_set(corpus, data, seed)
     server_data = None
