@@ -28,6 +28,7 @@ nav:
       - Measure what privacy costs: heart-disease.md
       - Compare algorithms and settings: comparing.md
       - Deploy across machines: deploy.md
+      - Merge the sites' own classifiers: merging.md
   - Guides:
       - Training on your data: train.md
       - Tables: tables.md

@@ -9,6 +9,7 @@ from benchmarks.experiment import RefusedTableError, caption, format_table
 from benchmarks.quality import (
     backdoors,
     comparison,
+    different_classes,
     growth,
     knot_paper,
     leakage,
@@ -21,8 +22,19 @@ from fedkd._utils.files import write_text
 
 ROOT = Path(__file__).parents[1]
 # The cheapest come first, so that an interrupted command has finished the most tables.
-_MODULES = (leakage, knot_paper, mixed_teachers, backdoors, papers, growth, site_counts, shapes)
-EXPERIMENTS = {module.EXPERIMENT.name: module.EXPERIMENT for module in (*_MODULES, comparison)}
+_MODULES = (
+    different_classes,
+    leakage,
+    knot_paper,
+    mixed_teachers,
+    backdoors,
+    papers,
+    growth,
+    site_counts,
+    shapes,
+    comparison,
+)
+EXPERIMENTS = {module.EXPERIMENT.name: module.EXPERIMENT for module in _MODULES}
 MARKER = re.compile(r"(<!-- results:(\S+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 

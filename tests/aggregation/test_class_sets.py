@@ -1,0 +1,110 @@
+"""Teachers whose classes differ."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from scipy.special import softmax
+
+from fedkd.aggregation.chunks import read_teacher
+from fedkd.aggregation.config import AggregationConfig
+from fedkd.aggregation.ensemble import AddedTeacher, ArrayEnsemble
+from fedkd.aggregation.means import geometric_mean, mixture
+from fedkd.aggregation.priors import fit_ensemble
+from fedkd.federation.privacy.secure_aggregation.fixed_point import coverage_column, read_coverage
+from fedkd.pipeline.targets import check_class_sets
+
+UNCORRECTED = AggregationConfig(prior_correction="none")
+OWN = [[0, 1, 2], [0, 1, 3], [0, 1, 4]]
+
+
+def posterior(seed, prior=(1, 1, 1, 1, 1), signal=3.0, size=600):
+    """Draw labels, and return them with their exact posterior."""
+    rng = np.random.default_rng(seed)
+    prior = np.array(prior) / sum(prior)
+    labels = rng.choice(len(prior), size, p=prior)
+    features = signal * np.eye(len(prior))[labels] + rng.normal(size=(size, len(prior)))
+    return labels, softmax(signal * features / 3 + np.log(prior + 0.02), axis=1)
+
+
+def teachers(probs, sets, sizes=None):
+    coverage = np.array([np.isin(range(probs.shape[1]), own) for own in sets], float)
+    own = probs[:, None] * coverage
+    sizes = np.ones(len(sets)) if sizes is None else sizes
+    own /= own.sum(axis=2, keepdims=True)
+    return ArrayEnsemble(*probs.shape, sizes, coverage=coverage, probs=own)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_consistent_teachers_give_the_posterior_for_any_connected_classes(seed):
+    rng = np.random.default_rng(seed)
+    _, probs = posterior(seed, rng.uniform(0.5, 2, 5), signal=rng.uniform(1, 2))
+    order = rng.permutation(5)
+    sets = [order[:3], order[2:], rng.choice(5, 3, replace=False)]
+    view = fit_ensemble(teachers(probs, sets, rng.uniform(1, 2, 3)), UNCORRECTED)
+    for merged in (mixture(view), geometric_mean(view), mixture(view, "norm")):
+        assert np.abs(merged - probs).mean() < 0.01
+
+
+def test_equal_classes_change_nothing_even_if_all_lack_one():
+    _, probs = posterior(0)
+    declared = teachers(probs, [[0, 1, 2, 3]] * 2)
+    results = (
+        fit_ensemble(e, AggregationConfig()) for e in (declared, replace(declared, coverage=None))
+    )
+    np.testing.assert_array_equal(*map(mixture, results))
+
+
+def test_teacher_keeps_its_odds_among_its_own_classes():
+    ensemble = teachers(posterior(0)[1], OWN)
+    ensemble.probs[:, 0, :3] = [0.2, 0.3, 0.5]
+    completed = read_teacher(fit_ensemble(ensemble, UNCORRECTED), 0, slice(0, 600))
+    np.testing.assert_allclose(completed[:, 0] / completed[:, 1], 2 / 3, rtol=0.05)
+
+
+@pytest.mark.parametrize("robust", ["none", "median"])
+def test_teacher_that_always_answers_its_own_class_does_not_take_over(robust):
+    labels, probs = posterior(1)
+    ensemble = teachers(probs, OWN)
+    ensemble.probs[:, 2] = 0.02 * ensemble.probs[:, 2] + 0.98 * np.eye(5)[4]
+    predicted = mixture(fit_ensemble(ensemble, AggregationConfig(robust=robust))).argmax(axis=1)
+    assert (predicted == labels)[labels < 4].mean() > 0.85
+
+
+def test_class_that_dominates_a_hard_task_keeps_its_frequency():
+    _, probs = posterior(2, (1, 1, 1, 1, 12), signal=1.5)
+    merged = mixture(fit_ensemble(teachers(probs, OWN), UNCORRECTED))
+    assert merged[:, 4].mean() == pytest.approx(probs[:, 4].mean(), abs=0.03)
+
+
+def test_sum_with_its_coverage_keeps_the_classes_of_single_teachers():
+    labels, probs = posterior(3)
+    ensemble = teachers(probs, OWN)
+    columns = (coverage_column(row, range(7, 20), 1 / 3) for row in ensemble.coverage)
+    coverage = read_coverage(sum(columns), 7, 5)
+    np.testing.assert_allclose(coverage, [1, 1, 1 / 3, 1 / 3, 1 / 3])
+    summed = ArrayEnsemble(600, 5, np.ones(1), probs=ensemble.probs.mean(axis=1, keepdims=True))
+    merged = mixture(fit_ensemble(replace(summed, coverage=coverage[None]), UNCORRECTED))
+    recalls = [(p.argmax(axis=1) == labels)[labels > 1].mean() for p in (merged, mixture(summed))]
+    assert recalls[0] > 0.85 > recalls[1] + 0.2
+
+
+def test_parent_speaks_for_the_classes_that_no_teacher_has():
+    _, probs = posterior(4, signal=1.5)
+    parent = teachers(probs, [[0, 1, 2, 3]])
+    earlier = AddedTeacher("parent", parent.probs[:, 0], 1, classes=parent.coverage[0] == 1)
+    view = fit_ensemble(teachers(probs, [[2, 3, 4]]), UNCORRECTED, parent=earlier)
+    assert view.num_teachers == 1 and np.abs(mixture(view) - probs).mean() < 0.01
+
+
+@pytest.mark.parametrize(
+    ("prior", "sets", "expected"),
+    [
+        ((1, 1, 1, 1, 1), OWN, {}),
+        ((1, 1, 1, 1, 0), OWN, {"few_public_samples": {"classes": ["e"]}}),
+        ((1, 1, 1, 1, 1), [[0, 1], [2, 3, 4]], {"unconnected_teachers": {}}),
+    ],
+)
+def test_what_the_probabilities_cannot_settle_is_named(prior, sets, expected):
+    view = fit_ensemble(teachers(posterior(5, prior)[1], sets), UNCORRECTED)
+    assert {n.code: n.details for n in check_class_sets(view, "abcde")} == expected
