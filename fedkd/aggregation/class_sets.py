@@ -7,22 +7,22 @@ teacher that has each class with some weight, its *coverage*, so the update divi
 
 That objective says nothing about the odds between unconnected classes, and it follows a class's
 only teacher even if that always answers the class. The *evidence* settles both: the excess of each
-probability over its own mean. The search starts from it, and it limits a class's frequency.
+probability over its own mean. The search starts from it. It also limits the frequency of a class
+whose probability hardly depends on the sample.
 """
 
 from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import Float32Array, Float64Array
-from fedkd.aggregation.chunks import compute_weights
+from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, FloatArray
+from fedkd.aggregation.chunks import chunk_slices, compute_weights, read_teachers, weighted_sum
 from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble
-from fedkd.aggregation.means import mixture
 
 NUM_UPDATES = 20
-# Of a class's mean probability to its share of the evidence. That share understates a class that
-# dominates a hard task, so a tighter limit costs accuracy there.
-MAX_FREQUENCY_RATIO = 2.5
+# Of a class's explained variance to the median class's. Above it, a class may well be dominant.
+MIN_RELATIVE_VARIANCE = 0.25
+MIN_RELATIVE_COUNT = 0.2  # of a class's samples to the mean class's
 _MIN_EVIDENCE = 1e-3  # so that no class is ruled out
 _TINY = 1e-12
 
@@ -38,32 +38,57 @@ def merge_class_sets[EnsembleT: Ensemble](
         parent: An earlier student. It is one more teacher in the consensus, but not in the view.
     """
     assert predictions.coverage is not None
-    weighted = replace(weighted, robust="none", prior_factors=None)
-    total = mixture(weighted)
-    weights = compute_weights(weighted, slice(0, len(total)), (), "size").T
     coverage = predictions.coverage.astype(np.float32)
+    if parent is not None:
+        coverage = np.vstack([coverage, parent.classes], dtype=np.float32)
+    # What the teachers say about a class that none of them declares stays as it is.
+    coverage[:, ~coverage.any(axis=0)] = 1
+    if (coverage == 1).all():
+        return predictions
+    total, weights = _sum_own_classes(replace(weighted, prior_factors=None), coverage)
     if parent is not None:
         ratio = np.float32(parent.num_samples / max(predictions.client_sizes.sum(), 1))
         total += ratio * parent.probs.astype(np.float32)
         weights = np.column_stack([weights, np.full(len(total), ratio)])
-        coverage = np.vstack([coverage, parent.classes], dtype=np.float32)
-    # What the teachers say about a class that none of them declares stays as it is.
-    is_declared = coverage.any(axis=0)
-    if parent is None and (coverage[:, is_declared] == 1).all():
-        return predictions
-    coverage[:, ~is_declared] = 1
 
     def update(probs: Float32Array) -> Float32Array:
         exposure = (weights / (probs @ coverage.T).clip(_TINY)) @ coverage
         return _normalize(np.where(exposure > 0, total / exposure.clip(_TINY), _TINY))
 
-    shares = total / (weights @ coverage).clip(_MIN_EVIDENCE)
+    shares = (total / (weights @ coverage).clip(_MIN_EVIDENCE)).clip(max=1)
     probs = evidence = _normalize((shares - shares.mean(axis=0)).clip(0) + _MIN_EVIDENCE)
     for _ in range(NUM_UPDATES):
         probs = update(probs)
-    limits = MAX_FREQUENCY_RATIO * evidence.mean(axis=0, dtype=np.float64)
-    factors = _limit_frequencies(probs, np.where((coverage < 1).any(axis=0), limits, 1))
+    means = shares.mean(axis=0, dtype=np.float64)
+    explained = shares.var(axis=0, dtype=np.float64) / (means * (1 - means)).clip(_MIN_EVIDENCE)
+    is_flat = (explained < MIN_RELATIVE_VARIANCE * np.median(explained)) & (coverage < 1).any(
+        axis=0
+    )
+    limits = np.where(is_flat, evidence.mean(axis=0, dtype=np.float64), 1)
+    factors = _limit_frequencies(probs, limits)
     return replace(predictions, consensus=Consensus(_normalize(probs * factors), factors, coverage))
+
+
+def _sum_own_classes(
+    teachers: Ensemble, coverage: Float32Array
+) -> tuple[Float32Array, Float32Array]:
+    """Return the mixture, and its weights of shape (num_samples, num_teachers).
+
+    A network leaves some probability on the classes that it lacks. Each update would amplify that.
+    """
+    weights = compute_weights(teachers, slice(0, teachers.num_samples), (), "size")
+    total = np.empty((teachers.num_samples, teachers.num_classes), np.float32)
+    for rows in chunk_slices(teachers):
+        read = enumerate(read_teachers(teachers, rows))
+        own = (_normalize(probs * (coverage[index] > 0)) for index, probs in read)
+        total[rows] = weighted_sum(weights[:, rows], own)
+    return total, weights.T
+
+
+def find_scarce_classes(probs: FloatArray) -> BoolArray:
+    """Mark the classes that few samples have, given soft labels (num_samples, num_classes)."""
+    counts = np.bincount(probs.argmax(axis=1), minlength=probs.shape[1])
+    return np.asarray(counts < MIN_RELATIVE_COUNT * counts.mean())
 
 
 def _limit_frequencies(probs: Float32Array, limits: Float64Array) -> Float32Array:

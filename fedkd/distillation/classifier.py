@@ -276,7 +276,9 @@ class TrainedClassifier:
             raise ArgumentError(message, key="y", value=y.shape)
         truth = find_classes(y, self.classes_)
         if truth.max(initial=-1) < 0:  # It predicts the numbers of classes that `y` names.
-            truth = find_classes(y, np.array(self.class_names, object))
+            named = find_classes(y, np.array(self.class_names, object))
+            positions = find_classes(self.labels.decode(self.class_names), self.classes_)
+            truth = np.where(named < 0, -1, positions[named])
         is_other_type = (isinstance(label, str) != (self.classes_.dtype == object) for label in y)
         if len(y) and truth.max() < 0 and all(is_other_type):
             message = "$key must have labels like those of `classes_`, which is $value."

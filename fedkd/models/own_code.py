@@ -31,12 +31,13 @@ def is_own_model(settings: Mapping[str, Any]) -> bool:
 
 
 def is_own_saved_model(folder: Path) -> bool:
-    """Return whether a directory has a saved model that needs the user's code to predict."""
+    """Return whether a saved model may need the user's code, as a pipeline's file may."""
     if not (folder / METADATA_FILE).is_file():
-        return False
+        return folder.is_file()
     parts = map(read_json_or_none, folder.rglob(METADATA_FILE))  # A personalized model has several.
     return any(
-        "own_estimator" in part or is_own_model({"model": part.get("kind")})
+        part.keys() & {"own_estimator", "text_estimator"}
+        or is_own_model({"model": part.get("kind")})
         for part in parts
         if isinstance(part, dict)
     )

@@ -55,6 +55,13 @@ def test_equal_classes_change_nothing_even_if_all_lack_one():
     np.testing.assert_array_equal(*map(mixture, results))
 
 
+def test_probability_on_a_class_that_a_teacher_lacks_has_no_effect():
+    exact = teachers(posterior(0)[1], OWN)
+    spread = replace(exact, probs=0.8 * exact.probs + 0.1 * (1 - exact.coverage))
+    results = (mixture(fit_ensemble(each, UNCORRECTED)) for each in (exact, spread))
+    np.testing.assert_allclose(*results, atol=1e-4)
+
+
 def test_teacher_keeps_its_odds_among_its_own_classes():
     ensemble = teachers(posterior(0)[1], OWN)
     ensemble.probs[:, 0, :3] = [0.2, 0.3, 0.5]

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from statistics import fmean
 
 import numpy as np
@@ -285,7 +286,7 @@ def _frozen_student_advice(scenario: Scenario, federation: FederatedData) -> Ite
     from fedkd.models.teachers.frozen import FrozenTeacher  # noqa: PLC0415
 
     teachers = parse_teachers(scenario.plan.teacher, [client.name for client in federation.clients])
-    if any(isinstance(teacher, FrozenTeacher) for teacher in teachers):
+    if any(isinstance(t, FrozenTeacher) and not Path(t.name).is_file() for t in teachers):
         yield Notice(
             "The student's encoder is frozen, so it can inherit little of what pretrained teachers "
             "know. Set `student.model = 'transformer'` to fine-tune it.",

@@ -264,7 +264,7 @@ def address_error(configured: str | None, problem: str, code: str) -> EngineErro
         value=configured or os.environ.get("RAY_ADDRESS"),
         code=code,
         hint="Run fedkd on a node of the cluster or with `ray job submit`, and use the address "
-        "printed by `ray start --head`, with any token that it requires. "
+        "printed by `ray start --head`, and set RAY_AUTH_TOKEN to its token. "
         "'local' starts Ray on this machine.",
     )
 

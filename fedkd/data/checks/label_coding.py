@@ -71,10 +71,14 @@ def check_coding(classes: Mapping[str, Names], label: str, *, suspects: Sequence
     """
     counts = Counter(name for names in classes.values() for name in names)
     is_incomplete = all(len(names) < len(counts) for names in classes.values())
+    lists = list(classes.values())
+    groups = [set[str]().union(*(lists[i] for i in group)) for group in group_by_classes(lists)]
     for key in reversed(suspects):  # Of two sites, the first sets the coding.
         own = classes[key]
         usual = _usual_classes(counts - Counter(own), num_peers=len(classes) - 1)
-        if usual and (_has_other_type(own, usual) or (is_incomplete and _is_recoded(own, usual))):
+        connected = next((group for group in groups if not group.isdisjoint(own)), set())
+        is_recoded = is_incomplete and _is_recoded(own, usual, connected)
+        if usual and (is_recoded or _has_other_type(own, usual)):
             raise _coding_error(key, own, usual, label)
 
 
@@ -140,8 +144,11 @@ def _has_other_type(own: Names, usual: Names) -> bool:
     return set(own).isdisjoint(usual) and len(kinds) > 1
 
 
-def _is_recoded(own: Names, usual: Names) -> bool:
-    """Return whether a site's classes could be the usual ones under other names."""
+def _is_recoded(own: Names, usual: Names, connected: set[str]) -> bool:
+    """Return whether a site's classes could be the usual ones under other names.
+
+    ``connected`` has the classes of all sites that shared classes connect with this one.
+    """
     extra = set(own) - set(usual)
     absent = set(usual) - set(own)
     if set(map(canonical_name, extra)) & set(map(canonical_name, absent)):
@@ -151,4 +158,4 @@ def _is_recoded(own: Names, usual: Names) -> bool:
     if all_numeric(own) and all_numeric(usual):
         shifts = {float(one) - float(other) for one, other in zip(own, usual, strict=True)}
         return len(own) == 2 or len(shifts) == 1  # such as -1/1 for 0/1, or counting from 1
-    return len(extra) == len(own)
+    return connected.isdisjoint(usual)

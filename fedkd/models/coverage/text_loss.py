@@ -174,6 +174,8 @@ def _load_tokenizer(model: Any, texts: Sequence[str]) -> tuple[Any, int] | None:
     if path is None:  # trained from scratch
         built = model.build(2, seed=0, public_inputs=texts, fit_inputs=texts)
         return (built.tokenizer, built.max_tokens) if hasattr(built, "tokenizer") else None
+    if path.is_file():  # a saved pipeline
+        return None
     if (path / METADATA_FILE).is_file() and model.model == "frozen":
         return find_tokenizer(load_classifier(path))
     tokenizer = load_tokenizer(path, model.name)

@@ -14,6 +14,7 @@ import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array, softmax
 from fedkd._utils.seeds import make_rng
+from fedkd.aggregation.class_sets import find_scarce_classes
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.calibration.scaling import fit_to_labels
 from fedkd.data.types.base import Inputs
@@ -66,6 +67,8 @@ class Update:
         first_probs: The job's first probabilities for them, shape (num_queries, num_classes).
         seed: Seed of the run.
         stand_ins: The classes of any replayed samples that took part in the job, shape (count,).
+        declared: The classes of the job's teachers, shape (num_classes,), if the parent has filled
+            in the others in ``first_probs``.
     """
 
     parent: Parent
@@ -74,6 +77,7 @@ class Update:
     first_probs: Float64Array
     seed: int
     stand_ins: Int64Array = field(default_factory=lambda: np.zeros(0, np.int64))
+    declared: BoolArray | None = None
 
     @cached_property
     def before(self) -> Experience:
@@ -116,7 +120,7 @@ class Update:
     ) -> ReplayTargets:
         """Return a round's targets, given soft labels of ``size`` queries and any last student."""
         rows = self._choose_rows(size, self._round_limit, only_gone=True)
-        targets = self._targets(probs, rows)
+        targets = self._targets(self._restore_undeclared(probs), rows)
         return targets if student is None else self._admit_new_classes(targets, student)
 
     def final_targets(
@@ -126,6 +130,7 @@ class Update:
         limit = MAX_CALIBRATION_RATIO if only_calibrates else MAX_FINAL_RATIO
         rows = self._choose_rows(len(probs), limit, only_gone=True)
         ratio = self._ratio(only_gone=True)
+        probs = self._restore_undeclared(probs)
         if ratio > self._round_limit and not len(self.stand_ins):
             # By Bayes's rule, the old classes' odds grow with the rows that the rounds lacked.
             counts, _ = self.job.arrays(self.parent.class_names)
@@ -139,6 +144,15 @@ class Update:
             return fit_to_labels(student(self.queries), probs).apply(student(samples))
 
         return self._admit_new_classes(self._targets(probs, rows), calibrated)
+
+    def _restore_undeclared(self, probs: Float64Array) -> Float64Array:
+        """Let the rounds change only the odds among the classes that their teachers have."""
+        if self.declared is None:
+            return probs
+        restored = self.first_probs.copy()
+        mass = restored[:, self.declared].sum(axis=1, keepdims=True)
+        restored[:, self.declared] = mass * smooth_probs(probs[:, self.declared])
+        return restored
 
     def _admit_new_classes(self, targets: ReplayTargets, student: Opinion) -> ReplayTargets:
         """Let a round's student say how likely the new classes are at the replayed samples.
@@ -344,7 +358,10 @@ class Update:
     @cached_property
     def _is_gone(self) -> BoolArray:
         """Which samples of the memory stand in for rows that the job lacks, (num_samples,)."""
-        fractions = self.before.fraction_gone(self.job)[self._memory_labels]
+        fractions = self.before.fraction_gone(self.job)
+        if self.declared is not None:  # The queries then teach every class that they include.
+            fractions *= find_scarce_classes(self.first_probs)[self.parent.classes]
+        fractions = fractions[self._memory_labels]
         return make_rng(self.seed, "server", 0, "gone").random(len(fractions)) < fractions
 
     def save(self, run: RunDirectory, students: Sequence[str]) -> None:

@@ -4,6 +4,7 @@ import joblib
 import numpy as np
 import pandas as pd
 import pytest
+import skops.io
 from datasets import ClassLabel, Dataset
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.linear_model import LogisticRegression
@@ -11,9 +12,13 @@ from sklearn.pipeline import make_pipeline
 
 import fedkd
 from fedkd.data.class_table import ClassTable
+from fedkd.data.types.table import TableRows
+from fedkd.data.types.text import Texts
 from fedkd.errors import FedkdError
+from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training.rare_features import drop_rare_features
+from fedkd.results.seed_result import read_result
 from tests.errors import raises
 
 NAMES = ["billing", "delivery", "login", "returns", "fraud"]
@@ -97,7 +102,7 @@ def test_set_of_classes_is_in_the_ledger_and_never_sent_under_dp(epsilon):
         "probs",
         *([] if epsilon else ["classes"]),
     }
-    assert fedkd.results.seed_result.read_result(seed).released == ["probabilities"]
+    assert list(read_result(seed).contents) == ["probabilities"]
 
 
 def test_distill_merges_saved_pipelines_without_being_told_the_classes():
@@ -138,7 +143,7 @@ def test_declared_numbers_serve_partitions_files_teachers_updates_and_scores():
     assert parent.student.score(list(rows.text), numbered.label) > 0.9
     later = pd.concat([numbered, tickets(["other"], 30).assign(label=5)])
     assert sorted(fit([later], parent=parent).student.classes_) == [0, 1, 2, 3, 4, 5]
-    with raises(FedkdError, ValueError, code="different_coding"):
+    with raises((FedkdError, ValueError), code="different_coding"):
         fit([numbered.assign(label=numbered.label + 1)], parent=parent)
 
 
@@ -162,7 +167,7 @@ def test_names_that_may_be_one_class_get_the_line_that_maps_them():
     sites = [tickets(["neg", "positive"]), tickets(["negative", "positive"], seed=1)]
     (warning,) = (w for w in fit(sites).warnings if getattr(w, "code", "") == "similar_classes")
     assert 'labels.rename = { "neg" = "negative" }' in warning
-    with raises(FedkdError, ValueError, mentions=['{ "neg" = "negative" }']):
+    with raises((FedkdError, ValueError), mentions=['{ "neg" = "negative" }']):
         fit([sites[1]] * 2, teachers=trained(sites[0]))
     with raises(ValueError, mentions=["{'neg': 'negative'}"]):
         fedkd.distill(list(map(trained, sites)), PUBLIC)
@@ -182,21 +187,17 @@ def test_sites_that_each_number_their_classes_are_named():
 
 
 def test_text_pipeline_never_sees_a_word_of_one_person():
-    from fedkd.data.types.text import Texts
-    from fedkd.models.tabular.estimator import SklearnModel
-
     texts = drop_rare_features(SklearnModel(), Texts(["Flu for Ada!", "flu for Bob!"]), 2)
     assert [text.split() for text in texts] == [["Flu", "for", "!"], ["flu", "for", "!"]]
 
 
 @pytest.mark.parametrize("suffix", [".joblib", ".skops"])
 def test_saved_pipeline_of_a_table_gets_its_own_columns(suffix):
-    import skops.io
-
-    from fedkd.data.types import to_inputs
 
     rows = pd.DataFrame({"a": [0.0, 1, 2, 3], "b": [1.0, 0, 1, 0]})
     model = LogisticRegression().fit(rows[["b"]], list("xyxy"))
     (joblib if suffix == ".joblib" else skops.io).dump(model, f"model{suffix}")
-    probs = FrozenTeacher(name=f"model{suffix}").predict_proba(to_inputs(rows), ["Y", "z", "X"])
+    probs = FrozenTeacher(name=f"model{suffix}").predict_proba(
+        TableRows.from_columns(dict(rows), "rows", None), ["Y", "z", "X"]
+    )
     assert probs.argmax(axis=1).tolist() == [2, 0, 2, 0] and not probs[:, 1].any()
