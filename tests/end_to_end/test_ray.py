@@ -99,9 +99,11 @@ def assert_same_run(expected: RunDirectory, actual: RunDirectory) -> None:
 def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_address(
     inline, tmp_path, monkeypatch, no_leaks
 ):
-    """The same instance then runs a table, times out a task and gives up on a crashing one."""
+    """The same instance then runs and updates a table, times out a task and gives up on one."""
     elsewhere = {"run.output_dir": str(tmp_path / "inline")}  # Otherwise, Ray would only resume.
     table = run_scenario(hospitals(tmp_path, **BRIEF, **elsewhere)).seeds[0]
+    update = {"run.parent": str(table.root)}
+    child = run_scenario(hospitals(tmp_path, **BRIEF, **elsewhere, **update)).seeds[0]
     for package in ("clients", "fedkd"):
         (tmp_path / package).mkdir()
         (tmp_path / package / "__init__.py").write_text("raise RuntimeError('the wrong one')\n")
@@ -119,6 +121,8 @@ def test_ray_matches_inline_backend_despite_shadowing_packages_and_stale_ray_add
             assert history.losses() == held_out_losses(inline)
             on_ray = hospitals(tmp_path, **BRIEF, run=scenario.run.model_dump(exclude_unset=True))
             assert same_result(table, run_scenario(on_ray).seeds[0])
+            run = scenario.run.model_dump(exclude_unset=True) | {"parent": str(table.root)}
+            assert same_result(child, run_scenario(hospitals(tmp_path, **BRIEF, run=run)).seeds[0])
             assert list(run_tasks([Task(time.sleep, (600,), timeout=0.5)])) == [None]
             with raises(EngineError, code="worker_died", key="run.resources.student.memory_gb"):
                 list(run_tasks([Task(os._exit, (1,))]))

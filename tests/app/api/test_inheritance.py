@@ -116,6 +116,16 @@ def test_run_from_inherits_privacy_schema_and_columns_and_resumes_in_its_directo
     assert fedkd.load_scenario(stored).folder(0).resolve() == stored.parent.resolve()
 
 
+def test_each_trial_of_a_sweep_inherits_privacy():
+    parent = fit(SITES, "outcome", epsilon=1, schema=PATIENT_SCHEMA)
+    LATER["east"].to_csv("east.csv", index=False)
+    scenario = {"name": "next", "data.source": "east.csv", "clients.count": 2}
+    overrides = SMALL | {"run.parent": str(parent.folder), "run.n_jobs": 1}
+    fedkd.sweep(scenario, {"student.learning_rate": [0.01, 0.02]}, overrides, progress=False)
+    stored = list(Path("runs/next").glob("*/0/scenario.toml"))
+    assert [read_scenario_values(file)["privacy"]["epsilon"] for file in stored] == [1, 1]
+
+
 def test_person_stays_the_unit_of_privacy():
     def visits(seed):
         return patients(100, seed).assign(patient=[f"p{seed}-{i // 2}" for i in range(100)])
