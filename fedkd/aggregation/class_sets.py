@@ -3,7 +3,7 @@
 The *consensus* q is the distribution whose odds within each teacher's classes S_k come closest to
 that teacher's, by cross-entropy (Vongkulbhisal et al., 2019). With the mixture m = Σ_k w_k p_k,
 Hunter's (2004) update finds it: q_c ← m_c / Σ_{k: c ∈ S_k} w_k / q(S_k). A secure sum is one
-teacher that has each class with some weight, its *coverage*, so the update divides by that.
+teacher that has each class with some weight, its *coverage*.
 
 That objective says nothing about the odds between unconnected classes, and it follows a class's
 only teacher even if that always answers the class. The *evidence* settles both: the excess of each
@@ -51,14 +51,9 @@ def merge_class_sets[EnsembleT: Ensemble](
         total += ratio * parent.probs.astype(np.float32)
         weights = np.column_stack([weights, np.full(len(total), ratio)])
 
-    def update(probs: Float32Array) -> Float32Array:
-        exposure = (weights / (probs @ coverage.T).clip(_TINY)) @ coverage
-        return _normalize(np.where(exposure > 0, total / exposure.clip(_TINY), _TINY))
-
     shares = (total / (weights @ coverage).clip(_MIN_EVIDENCE)).clip(max=1)
-    probs = evidence = _normalize((shares - shares.mean(axis=0)).clip(0) + _MIN_EVIDENCE)
-    for _ in range(NUM_UPDATES):
-        probs = update(probs)
+    evidence = _normalize((shares - shares.mean(axis=0)).clip(0) + _MIN_EVIDENCE)
+    probs = _fit_odds(total, weights, coverage, evidence)
     means = shares.mean(axis=0, dtype=np.float64)
     explained = shares.var(axis=0, dtype=np.float64) / (means * (1 - means)).clip(_MIN_EVIDENCE)
     is_flat = (explained < MIN_RELATIVE_VARIANCE * np.median(explained)) & (coverage < 1).any(
@@ -67,6 +62,23 @@ def merge_class_sets[EnsembleT: Ensemble](
     limits = np.where(is_flat, evidence.mean(axis=0, dtype=np.float64), 1)
     factors = _limit_frequencies(probs, limits)
     return replace(predictions, consensus=Consensus(_normalize(probs * factors), factors, coverage))
+
+
+def _fit_odds(
+    total: Float32Array, weights: Float32Array, coverage: Float32Array, start: Float32Array
+) -> Float32Array:
+    """Return the probabilities that fit the teachers' odds, shaped like ``total`` and ``start``."""
+    if ((coverage > 0) & (coverage < 1)).any():
+        # A sum hides which classes go together. Assuming that they are independent helps in one
+        # update, but further ones would favor the classes of teachers that have many.
+        masses = ((start @ row)[:, None] + start * (1 - row) for row in coverage)
+        exposure = weighted_sum(weights.T, map(np.divide, coverage, masses, strict=True))
+        return _normalize(total / exposure.clip(_TINY) + _TINY)
+    probs = start
+    for _ in range(NUM_UPDATES):
+        exposure = (weights / (probs @ coverage.T).clip(_TINY)) @ coverage
+        probs = _normalize(total / exposure.clip(_TINY) + _TINY)
+    return probs
 
 
 def _sum_own_classes(
