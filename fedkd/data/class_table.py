@@ -5,7 +5,7 @@ class names. A class is found by its name in any letter case, or by its declared
 """
 
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Self
 
@@ -24,6 +24,7 @@ class ClassTable:
     Attributes:
         inherited: The label that an earlier student predicts for each class name.
         numberings: The class names of each source that declares them, in the order of its numbers.
+        renamed: The earlier student's ``labels.rename``.
 
     Example:
         >>> table = ClassTable(numberings=[("bad", "good")])
@@ -33,11 +34,14 @@ class ClassTable:
 
     inherited: Mapping[str, Any] = field(default_factory=dict)
     numberings: Sequence[Sequence[str]] = ()
+    renamed: Mapping[str, str] = field(default_factory=dict)
 
-    @classmethod
-    def of(cls, inherited: Mapping[str, Any], declared: Iterable[Sequence[str] | None]) -> Self:
-        """Build the table from a parent's labels and each source's class names, if it has any."""
-        return cls(inherited, list(dict.fromkeys(map(tuple, filter(None, declared)))))
+    def __hash__(self) -> int:
+        return hash(tuple(self.inherited))
+
+    def with_sources(self, declared: Iterable[Sequence[str] | None]) -> Self:
+        """Add each source's class names, if it declares any."""
+        return replace(self, numberings=list(dict.fromkeys(map(tuple, filter(None, declared)))))
 
     @cached_property
     def names(self) -> frozenset[str]:
@@ -66,7 +70,12 @@ class ClassTable:
         # Only an update can bring a number that stands for a new class.
         are_declared = numbers <= known.keys() or bool(self.inherited and not counts_from_one)
         numbered = {n: known[n] for n in known if n in numbers and are_declared}
-        return merge_letter_cases(sites, self.inherited) | numbered
+        labels = set[str]().union(*sites).difference(self.inherited)
+        renamed = {old: new for old, new in self.renamed.items() if old in labels}
+        return merge_letter_cases(sites, self.inherited) | numbered | renamed
+
+
+NO_CLASSES = ClassTable()
 
 
 def find_classes(labels: AnyArray, classes: AnyArray) -> Int64Array:

@@ -113,19 +113,19 @@ def infer_scenario(
         _refuse_ids(label, (cells[site.key] for site in clients), columns)
         require_labels({site.key: cells[site.key] for site in clients}, label)
     if given.features and any(map(len, cells.values())):  # The columns of npz files are numbered.
-        roles = replace(roles, features=_declared_features(given.features, roles, columns))
+        roles = replace(roles, features=_declared_features(given.features, roles, columns, parent))
         declared = {*roles.features, label, roles.group}
         left_out = {name: "not declared as an input" for name in columns if name not in declared}
     _check_features(sites, tables, roles.features)
     profile, left_out = profile_tables(
-        sources[: len(clients)], client_tables, roles, bins, left_out, known_classes=parent.labels
+        sources[: len(clients)], client_tables, roles, bins, left_out, known_classes=parent.classes
     )
     if not bins:  # Every run checks the server's classes, whichever entry point it came through.
         own = dict(zip((site.key for site in clients), profile.site_labels, strict=True))
         check_classes(own, label, labels, profile.classes)
     if len(clients) < len(sites) and not bins:
         pooled = profile_sources(
-            sources, columns, replace(roles, group=None), known_classes=parent.labels
+            sources, columns, replace(roles, group=None), known_classes=parent.classes
         )
         profile = replace(profile, class_counts=pooled.class_counts, numberings=pooled.numberings)
     class_names = sort_class_names(profile.class_counts)
@@ -143,7 +143,7 @@ def infer_scenario(
         settings["data"]["schema"] = schema or draft
     if not bins:
         settings["labels"]["original"] = _original_labels(
-            sites, cells, profile.numberings, class_names, parent.labels
+            sites, cells, profile.numberings, class_names, parent.classes.inherited
         )
     notices += describe_choices(given, roles, left_out, bins, client_tables)
     if draft:
@@ -219,8 +219,10 @@ def tensor_scenario(
         sites = [*sites, server]
     cells = {site.key: site.frames["train"][label].tolist() for site in sites}
     present = {to_label(cell) for part in cells.values() for cell in part}
-    class_names = sort_class_names({*present, *parent.labels})
-    original = _original_labels(sites, cells, [None] * len(sites), class_names, parent.labels)
+    class_names = sort_class_names({*present, *parent.classes.inherited})
+    original = _original_labels(
+        sites, cells, [None] * len(sites), class_names, parent.classes.inherited
+    )
     group = {"group_column": given.group} if given.group else {}
     settings = {
         "name": "fit",
@@ -268,18 +270,19 @@ def _refuse_ids(label: str, parts: Iterable[Sequence[Any]], columns: Sequence[st
 
 
 def _declared_features(
-    declared: Sequence[str], roles: ColumnRoles, columns: Sequence[str]
+    declared: Sequence[str], roles: ColumnRoles, columns: Sequence[str], parent: Inheritance
 ) -> tuple[str, ...]:
     """Return the declared inputs. No cell affects this choice, as differential privacy requires."""
     present = set(columns)
     for name in declared:
         if name not in present:
+            remedy = " The parent reads it, so pass it as an empty one." * (name in parent.columns)
             raise ArgumentError(
                 "The column $value is declared, but no site has it.",
                 key="schema",
                 value=name,
                 suggestion=closest(name, columns),
-                hint=f"The columns are {format_truncated(columns)}.",
+                hint=f"The columns are {format_truncated(columns)}.{remedy}",
             )
     return tuple(name for name in declared if name not in (roles.label, roles.group))
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from fedkd.data.bins import Bins
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.readers.cleaning import all_numeric
 from fedkd.data.roles.data_profile import ColumnRoles
 from fedkd.data.schema import DataSchema
@@ -16,7 +17,7 @@ class Inheritance:
     """The inputs and classes of an earlier student.
 
     Attributes:
-        labels: The label that it predicts for each class name.
+        classes: Its classes, with the label that it predicts for each.
         spec: Its input type and columns.
         schema: The columns of its table, or the format of its images.
         bins: The bins of its label, or 0 if that has classes.
@@ -25,7 +26,7 @@ class Inheritance:
         geometry: The keys of its ``[labels]`` table that place the classes.
     """
 
-    labels: Mapping[str, Any] = field(default_factory=dict)
+    classes: ClassTable = NO_CLASSES
     spec: InputSpec | None = None
     schema: DataSchema = field(default_factory=DataSchema)
     bins: Bins | int | None = None

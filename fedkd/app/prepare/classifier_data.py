@@ -55,6 +55,7 @@ from fedkd.cache.keys import digest
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.config import client_key_path
 from fedkd.data.boilerplate import check_dp_boilerplate
+from fedkd.data.class_table import NO_CLASSES
 from fedkd.data.split.federated_data import FederatedData, split_federation
 from fedkd.data.split.holdout import NO_UNSEEN_SAMPLES
 from fedkd.data.types import concat_inputs
@@ -168,7 +169,7 @@ def split_data(scenario: Scenario, seed: int) -> FederatedData:
         seed,
         scenario.server,
         uses_dp=plan.privacy.uses_dp,
-        known_classes=parent.labels if parent else None,
+        known_classes=parent.classes if parent else NO_CLASSES,
         history=Lineage(parent) if parent else None,
     )
 

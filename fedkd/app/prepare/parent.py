@@ -23,6 +23,7 @@ from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.parent import KEY, find_run, parent_error, parent_students
 from fedkd.app.scenario.parent_settings import read_parent_settings
 from fedkd.data.bins import Bins
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.schema.extension import can_follow, cell_type
@@ -87,10 +88,14 @@ class SavedParent:
         return load_class_names(self.student)
 
     @cached_property
-    def labels(self) -> dict[str, Any]:
-        """The label that it predicts for each class."""
+    def classes(self) -> ClassTable:
+        """The label that it predicts for each class, and the other names that its data had."""
         labels = LabelSpec.load(self.student).decode(self.class_names).tolist()
-        return dict(zip(self.class_names, labels, strict=True))
+        renamed = read_parent_settings(self.student)["labels"].get("rename", {})
+        return ClassTable(
+            dict(zip(self.class_names, labels, strict=True)),
+            renamed={old: str(new) for old, new in renamed.items() if str(new) in self.class_names},
+        )
 
     @cached_property
     def spec(self) -> InputSpec:
@@ -111,7 +116,7 @@ class SavedParent:
         bins = Bins.load(self.student)
         settings = read_parent_settings(self.student)
         return Inheritance(
-            {} if bins else self.labels,
+            NO_CLASSES if bins else self.classes,
             self.spec,
             self.schema,
             replace(bins, is_drafted=bool(settings["labels"].get("drafted"))) if bins else 0,

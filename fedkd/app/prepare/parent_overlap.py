@@ -26,6 +26,7 @@ from fedkd.data.split.holdout import NEW, NO_UNSEEN_SAMPLES, SEEN, TESTED
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
+from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.splits import EARLIER_SPLIT_FILE
@@ -71,7 +72,7 @@ class Lineage:
         own = InputSpec.of(datasets[0].inputs)
         self.parent.check_inputs(own)
         masks = [{kind: np.zeros(len(data), bool) for kind in _KINDS} for data in datasets]
-        for generation in self.generations:
+        for generation in (*self.generations, *self._without_emptied_columns(datasets)):
             spec = InputSpec(**generation["inputs"])
             if spec.input_type == "image" and spec.schema != own.schema:
                 return None  # Images that were resized differently cannot be recognized.
@@ -82,6 +83,26 @@ class Lineage:
                     for kind in _KINDS:
                         mask[kind][row] |= not known[kind].isdisjoint(names)
         return masks
+
+    def _without_emptied_columns(self, datasets: Sequence[Samples]) -> Iterator[dict[str, Any]]:
+        """Describe the parent's rows again, without the columns that a site no longer records."""
+        spec = self.parent.spec
+        emptied = {_empty_columns(data.inputs, spec) for data in datasets} - {
+            (),
+            tuple(spec.columns),
+        }
+        if not emptied:
+            return
+        run = self.parent.run
+        assert run is not None, "its generations are known"
+        earlier = [load_dataset(file)["inputs"] for file in run.clients.glob("*/private.jsonl")]
+        for names in sorted(emptied - {_empty_columns(rows, spec) for rows in earlier}):
+            schema = to_data_schema(spec.schema)
+            kept = schema.select(name for name in schema.names if name not in names)
+            narrow = InputSpec.of(
+                conform(earlier[0][:1], replace(spec, schema={"data_schema": kept.to_dict()}))
+            )
+            yield _describe_generation(self.parent, narrow, finds_validation=self.finds_validation)
 
     def count_unseen(self, clients: Sequence[ClientDataset]) -> int | None:
         """Return how many of the clients' samples no earlier student has seen, if that is known."""
@@ -104,6 +125,13 @@ class Lineage:
             message = "An earlier student has trained on all samples of one of the folds of $key."
             raise DataError(message, key="data.cv", code=NO_UNSEEN_SAMPLES, hint="Omit it.")
         return replace(fold, clients=tuple(clients))
+
+
+def _empty_columns(rows: Inputs, spec: InputSpec) -> tuple[str, ...]:
+    """Return those of a student's columns in which all of these rows lack a value."""
+    arrays = rows.arrays() if isinstance(rows, TableRows) else {}
+    is_missing = {n: a == "" if a.dtype == object else np.isnan(a) for n, a in arrays.items()}
+    return tuple(name for name in spec.columns if name in arrays and is_missing[name].all())
 
 
 def _datasets(clients: Sequence[ClientDataset]) -> list[Samples]:
@@ -206,15 +234,24 @@ def _describe_generations(
 ) -> list[dict[str, Any]] | None:
     """Return the inputs and samples of each earlier student, or None if any are unknown."""
     run = parent.run
-    files = sorted(run.clients.glob("*/private.jsonl")) if run else []
-    if run is None or not files:
+    if run is None or not any(run.clients.glob("*/private.jsonl")):
         return None
     earlier = read_json_or_none(run.clients / _FILE) if run.parent_student.is_dir() else []
     if earlier is None:
         return None
+    spec = replace(parent.spec, literal=False)  # Texts in HTML must match the child's.
+    return [_describe_generation(parent, spec, finds_validation=finds_validation), *earlier]
+
+
+def _describe_generation(
+    parent: SavedParent, spec: InputSpec, *, finds_validation: bool
+) -> dict[str, Any]:
+    """Return the hashes of a parent's own samples by their kind of use, as ``spec`` reads them."""
+    run = parent.run
+    assert run is not None
+    files = sorted(run.clients.glob("*/private.jsonl"))
     found: dict[str, set[str]] = {kind: set() for kind in _KINDS}
     copies: Counter[str] = Counter()
-    spec = replace(parent.spec, literal=False)  # Texts in HTML must match the child's.
     for file in (*files, *sorted(run.server.glob("*.jsonl"))):
         data = load_dataset(file)
         is_held_out = np.zeros(len(data["inputs"]), bool)
@@ -225,10 +262,9 @@ def _describe_generations(
             found["used"].update(names)
             found["trained"].update(() if is_spared else names)
     for test in _unseen_test_sets(parent):
-        samples = _identify(test.inputs, test.group, parent.spec, copies)
+        samples = _identify(test.inputs, test.group, spec, copies)
         found["tested"].update(name for names in samples for name in names)
-    own = {kind: sorted(names) for kind, names in found.items()}
-    return [{"inputs": asdict(spec), **own}, *earlier]
+    return {"inputs": asdict(spec), **{kind: sorted(names) for kind, names in found.items()}}
 
 
 def _mark_held_out(folder: Path, mask: BoolArray) -> None:
@@ -249,8 +285,11 @@ def _identify(
     Different people can have equal rows. So equal samples are numbered, continuing ``copies``.
     """
     names = []
-    for row, key in enumerate(conform(inputs, spec).content_keys()):
-        copies[key] += 1
-        parts = [[key, str(copies[key])], *([[groups[row]]] if groups else [])]
+    inputs = conform(inputs, spec)
+    # A text stays the same in other capitals or spacing.
+    for row, keys in enumerate(zip(inputs.content_keys(), inputs.duplicate_keys(), strict=True)):
+        copies.update(set(keys))
+        parts = [[key, str(copies[key])] for key in dict.fromkeys(keys)]
+        parts += [[groups[row]]] if groups else []
         names.append(tuple(fingerprint(part)[:16] for part in parts))
     return names

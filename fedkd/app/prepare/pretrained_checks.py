@@ -90,8 +90,8 @@ def _check_test_leakage(
     if any("train" in files and "test" not in files for files in splits):
         text = (
             "The test set is held out from `data.source`. If the pretrained teachers of "
-            f"{format_truncated(names)} were trained on that data, their scores are too high, so "
-            "no gain over them is reported. For that, give each site a separate test split."
+            f"{format_truncated(names)} were trained on that data, all scores are too high, so "
+            "no gain over those teachers is reported. Give each site a separate test split."
         )
         yield Notice(text, code=MAY_KNOW_TEST_SET, shareable=True, clients=names)
 

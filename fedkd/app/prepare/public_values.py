@@ -13,6 +13,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.errors import ScenarioError, argument_name
 
 _MAX_SHOWN_FIELDS = 50
+_INHERITED = "An update keeps its parent's privacy and, if you name no other, its declared schema. "
 
 
 def check_public_values(scenario: Scenario) -> None:
@@ -29,6 +30,7 @@ def _find_private_values(scenario: Scenario) -> Iterator[ScenarioError]:
     if schema.is_drafted if schema else _needs_schema(scenario):
         draft = schema.model_copy(update={"description": ""}).to_dict() if schema else None
         remedy = _describe_draft(draft, file) if draft else "`fedkd init` writes a draft to edit."
+        inherited = _INHERITED if scenario.run.parent else ""
         rows = "public" if argument_name("data.schema") == "schema" else "data.transfer.source"
         public = "" if uses_dp else f"Pass public rows in `{rows}`, or declare them. "
         yield ScenarioError(
@@ -38,7 +40,7 @@ def _find_private_values(scenario: Scenario) -> Iterator[ScenarioError]:
             key="data.schema",
             value=draft,
             code="schema_required",
-            hint=public + remedy,
+            hint=inherited + public + remedy,
         )
     if scenario.labels.bins and scenario.labels.drafted:
         is_argument = argument_name("labels.bins") != "labels.bins"

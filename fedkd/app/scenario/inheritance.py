@@ -24,7 +24,11 @@ from fedkd.data.labels import LabelSpec
 from fedkd.data.schema import DataSchema
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import to_data_schema
-from fedkd.federation.privacy.allow_list import NOISY_STATISTICS, SHARED_ENTRIES
+from fedkd.federation.privacy.allow_list import (
+    DEFAULTS,
+    SHARED_ENTRIES,
+    how_to_allow,
+)
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 
 INPUT_KEYS = ("text_column", "input_type", "input_columns")
@@ -79,7 +83,8 @@ def inherit_releases(values: Table, student: Path, roster: Collection[str] | Non
     if settings["algorithm"] and privacy.uses_dp == earlier.uses_dp:
         values.setdefault("algorithm", settings["algorithm"])
     if settings[HAS_REAL_QUERIES]:
-        _inherit_queries(data, settings["data"].get("transfer", {}).get("source"), privacy)
+        source = settings["data"].get("transfer", {}).get("source")
+        _inherit_queries(data, source, has_consent=DEFAULTS in (stated.get("allow") or ()))
 
 
 def inherit_inputs(values: Table, student: Path, snapshots: Path) -> None:
@@ -140,7 +145,7 @@ def _input_keys(spec: InputSpec) -> Table:
     )
 
 
-def _inherit_queries(data: Table, source: str | None, privacy: PrivacyConfig) -> None:
+def _inherit_queries(data: Table, source: str | None, *, has_consent: bool) -> None:
     """Use the parent's public samples again. Without any, clients would have to send statistics."""
     transfer = data.get("transfer") or {}
     is_open = isinstance(transfer, dict) and not transfer.keys() & {"source", "from", "generator"}
@@ -148,13 +153,13 @@ def _inherit_queries(data: Table, source: str | None, privacy: PrivacyConfig) ->
         return
     if source and (is_dataset_name("dataset", source) or Path(source).exists()):
         data["transfer"] = transfer | {"source": os.path.normpath(source)}
-    elif privacy.any_client_allows(NOISY_STATISTICS if privacy.uses_dp else "exact_statistics"):
+    elif not has_consent:
         raise parent_error(
             "The parent was distilled on public samples, which are no longer at hand. Without "
             "$key, the sites would have to send statistics from which to generate samples.",
             "data.transfer.source",
             None,
-            "Pass public samples again, or consent with `data.transfer.from = 'synthetic'`.",
+            f"Pass public samples again. To consent instead, {how_to_allow([DEFAULTS])}.",
         )
 
 

@@ -24,7 +24,7 @@ from fedkd.results.stored_settings import read_scenario_values
 # Not a table: whether the student was distilled on real samples, and not on generated ones.
 HAS_REAL_QUERIES = "has_real_queries"
 GEOMETRY_KEYS = ("geometry", "values", "coordinates", "matrix", "encoder", "power", "normalize")
-_KEPT_KEYS = {"data": ("group_column",), "labels": (*GEOMETRY_KEYS, "drafted")}
+_KEPT_KEYS = {"data": ("group_column",), "labels": (*GEOMETRY_KEYS, "drafted", "rename")}
 
 
 def read_parent_settings(student: Path) -> Table:
@@ -93,6 +93,9 @@ def _describe_run(run: RunDirectory) -> Table:
             or not (is_generated and data.get("labeled", True)),
         }
     )
+    earlier = read_record(run.parent_student / SETTINGS_FILE, _select)
+    if renamed := earlier and earlier["labels"].get("rename"):  # The run has applied it too.
+        settings["labels"]["rename"] = renamed | settings["labels"].get("rename", {})
     if source := transfer.get("source"):
         settings["data"]["transfer"] = {"source": source}
     return settings

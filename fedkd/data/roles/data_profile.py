@@ -15,7 +15,7 @@ import numpy as np
 from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import IDENTIFIER, matches, name_columns
 from fedkd.data.bins import Bins
-from fedkd.data.class_table import ClassTable
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
 from fedkd.data.readers.sources import ResolvedSource, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
@@ -334,7 +334,7 @@ def profile_sources(
     bins: Bins | None = None,
     label_schema: DataSchema | None = None,
     *,
-    known_classes: Mapping[str, Any] | None = None,
+    known_classes: ClassTable = NO_CLASSES,
 ) -> DataProfile:
     """Read the training splits as a run would, and summarize them.
 
@@ -344,7 +344,7 @@ def profile_sources(
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
         label_schema: The notation and missing-value codes of a continuous label.
-        known_classes: A parent's label for each class, which counts even without samples.
+        known_classes: Those of a parent, which count even without samples.
 
     Raises:
         DataError: If a column is missing or undetected, or there are too few or too many classes.
@@ -371,7 +371,7 @@ def profile_sources(
         names = replace(names, input_type=roles.input_type)
     loaded = [read_source(source, names, ("train",)) for source in sources]
     tables = [source.tables["train"] for source in loaded]
-    classes = ClassTable.of(known_classes or {}, (source.class_names for source in loaded))
+    classes = known_classes.with_sources(source.class_names for source in loaded)
     counts = [Counter(table.label or ()) for table in tables]
     spellings = classes.spellings(counts)
     labels = Counter[str]()

@@ -8,6 +8,7 @@ from typing import Any
 from fedkd.columns.cells import to_cells
 from fedkd.columns.names import matches
 from fedkd.data.bins import Bins
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.readers.conforming import similar_columns
 from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.roles import questions
@@ -131,7 +132,7 @@ def profile_tables(
     bins: Bins | None,
     left_out: Mapping[str, str],
     *,
-    known_classes: Mapping[str, Any] | None = None,
+    known_classes: ClassTable = NO_CLASSES,
 ) -> tuple[DataProfile, dict[str, str]]:
     """Summarize the data in its chosen roles, and say why each unused column is left out.
 
@@ -141,7 +142,7 @@ def profile_tables(
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
         left_out: The reasons that are already known, by column.
-        known_classes: A parent's label for each class, which counts even without samples.
+        known_classes: Those of a parent, which count even without samples.
     """
     columns = merge_columns(list(tables.values()))
     label_schema = questions.target_schema(tables.values(), roles) if bins else None

@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import repeat
-from typing import Any
 
 import numpy as np
 
@@ -20,7 +19,7 @@ from fedkd.data.class_names import (
     rename_classes,
     resolve_rename,
 )
-from fedkd.data.class_table import ClassTable
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import match_letter_case, sort_class_names, to_class_name
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
@@ -83,7 +82,7 @@ def load_corpus(
     server: ServerConfig | None = None,
     *,
     uses_dp: bool = False,
-    known_classes: Mapping[str, Any] | None = None,
+    known_classes: ClassTable = NO_CLASSES,
     history: History | None = None,
 ) -> Corpus:
     """Read the data sources of a scenario and merge them.
@@ -99,7 +98,7 @@ def load_corpus(
         server: The settings of any labeled data on the server. Its split is read too, and its own
             source can add classes.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
-        known_classes: A parent's label for each of its classes, which remain even without samples.
+        known_classes: The classes of a parent, which remain even if no source has them.
         history: Which samples the earlier students of an update have seen.
 
     Raises:
@@ -117,7 +116,7 @@ def load_corpus(
         if server and server.source
         else None
     )
-    table = ClassTable.of(known_classes or {}, (s.class_names for s in [*sources, own] if s))
+    table = known_classes.with_sources(s.class_names for s in [*sources, own] if s)
     rename = resolve_rename([*sources, own] if own else sources, labels_config.rename, table)
     renamed = [rename_classes(source, rename) for source in sources]
     warnings = [text for source in sources for text in source.warnings]

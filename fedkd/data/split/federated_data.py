@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -14,6 +13,7 @@ from fedkd._utils.session import current_session
 from fedkd.columns.cells import Coded
 from fedkd.data.checks.label_checks import LEAK
 from fedkd.data.checks.quality_checks import find_similar_names
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.sources import resolve_sources
@@ -148,7 +148,7 @@ def split_federation(
     server: ServerConfig | None = None,
     *,
     uses_dp: bool = False,
-    known_classes: Mapping[str, Any] | None = None,
+    known_classes: ClassTable = NO_CLASSES,
     history: History | None = None,
 ) -> FederatedData:
     """Load a scenario's data, select the transfer set and partition the rest across clients.
@@ -162,7 +162,7 @@ def split_federation(
         seed: Seed for all splits and the partition.
         server: The settings of the server's labeled data, if it has any.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
-        known_classes: A parent's label for each of its classes, which remain even without samples.
+        known_classes: The classes of a parent, which remain even if no source has them.
         history: Which samples the earlier students of an update have seen. It must be hashable.
 
     Raises:
@@ -181,8 +181,9 @@ def split_federation(
     environment = (str(Path.cwd()), files, schema, current_session().partition)
     tables = (data, labels_config, clients, server)
     texts = tuple(None if t is None else t.model_dump_json(by_alias=True) for t in tables)
-    known = tuple((known_classes or {}).items())
-    return _split(texts, seed, environment, uses_dp=uses_dp, known_classes=known, history=history)
+    return _split(
+        texts, seed, environment, uses_dp=uses_dp, known_classes=known_classes, history=history
+    )
 
 
 def forget_large_splits(federation: FederatedData) -> None:
@@ -203,7 +204,7 @@ def _split(
     environment: object,
     *,
     uses_dp: bool,
-    known_classes: tuple[tuple[str, Any], ...],
+    known_classes: ClassTable,
     history: History | None,
 ) -> FederatedData:
     """Build a federation from JSON-encoded configs. ``environment`` is only a cache key."""
@@ -217,7 +218,7 @@ def _split(
         seed,
         server,
         uses_dp=uses_dp,
-        known_classes=dict(known_classes),
+        known_classes=known_classes,
         history=history,
     )
     transfer_split = split_transfer_set(corpus, data, seed)

@@ -9,6 +9,7 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import Float32Array
+from fedkd.data.types.text import Texts
 from fedkd.errors import ModelError
 from fedkd.federation.releases.predictions import MAX_EMBEDDING_DIM
 from fedkd.models import parse_teacher
@@ -70,7 +71,8 @@ def frozen_features(
 
     from fedkd.models.determinism import single_thread  # noqa: PLC0415
 
-    if teacher.model in ("mlp", "sklearn"):  # Both encode a table's rows as a linear model does.
+    # Both encode a table's rows as a linear model does.
+    if teacher.model in ("mlp", "sklearn") and not isinstance(public, Texts):
         teacher = ModelSpec(model="mlp", hidden_sizes=[])
     model = parse_teacher(teacher, "teacher")
     with single_thread():

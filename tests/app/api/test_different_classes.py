@@ -105,6 +105,13 @@ def test_set_of_classes_is_in_the_ledger_and_never_sent_under_dp(epsilon):
     assert list(read_result(seed).contents) == ["probabilities"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("share", [None, "probabilities"])
+def test_unfitted_pipeline_trains_under_dp(share):
+    (seed,) = fit(SITES, teachers=pipeline(), epsilon=8, share=share).seeds
+    assert {"pate"} == {e["mechanism"][:4] for e in seed.records("ledger") if e["arrays"]}
+
+
 def test_distill_merges_saved_pipelines_without_being_told_the_classes():
     joblib.dump(trained(SITES[0].assign(label=SITES[0].label.str.upper())), "first.joblib")
     student = fedkd.distill(["first.joblib", *map(trained, SITES[1:])], PUBLIC, epochs=5)
@@ -169,6 +176,8 @@ def test_names_that_may_be_one_class_get_the_line_that_maps_them():
     assert 'labels.rename = { "neg" = "negative" }' in warning
     with raises((FedkdError, ValueError), mentions=['{ "neg" = "negative" }']):
         fit([sites[1]] * 2, teachers=trained(sites[0]))
+    renamed = fit(sites, {"labels.rename": {"neg": "negative"}}, teachers=list(map(trained, sites)))
+    assert list(renamed.student.classes_) == ["negative", "positive"]
     with raises(ValueError, mentions=["{'neg': 'negative'}"]):
         fedkd.distill(list(map(trained, sites)), PUBLIC)
 

@@ -100,6 +100,10 @@ def test_saved_student_of_public_samples_gets_no_statistics_unasked():
     with raises(ScenarioError, key="public", code="parent_mismatch"):
         fit(sites, parent=parent.student)
     assert released(fit(sites, parent=parent.student, public=public)) == released(parent)
+    shy = fit(sites, "verdict", public=public, algorithm="one-shot", share="probabilities").student
+    with raises(ScenarioError, key="public", mentions=["share='statistics'"]):
+        fit(sites, parent=shy)
+    assert released(fit(sites, parent=shy, share="statistics")) > {"probabilities"}
 
 
 def test_run_from_inherits_privacy_schema_and_columns_and_resumes_in_its_directory():
@@ -176,6 +180,30 @@ def test_child_is_tested_on_its_parents_test_rows_after_a_column_is_added():
     child = fit(sites, parent=parent)
     assert not np.load(child.seeds[0].parent_overlap)["test"].any()
     assert len(rows_of(child, "test")) == len(rows_of(parent, "test")) == 40
+
+
+@pytest.mark.parametrize("is_table", [True, False])
+def test_rows_are_recognized_without_a_column_or_in_capitals(is_table):
+    rows = patients(200, 0) if is_table else reviews(200, 0)
+    parent = fit([rows], "outcome" if is_table else "verdict", algorithm="one-shot")
+    changed = rows.assign(**({"glucose": np.nan} if is_table else {"body": rows.body.str.upper()}))
+    child = fit([{"train": changed[:60], "test": changed[60:]}], parent=parent)
+    assert np.load(child.seeds[0].parent_overlap)["test"].mean() > 0.7
+
+
+def test_column_that_the_parents_schema_lacks_is_named():
+    parent = fit(SITES, "outcome", epsilon=1, schema=PATIENT_SCHEMA)
+    child = fit({"east": LATER["east"].assign(dose=np.arange(100) % 7)}, parent=parent)
+    (warning,) = (w for w in child.warnings if w.code == "undeclared_columns")
+    assert "dose" in warning
+
+
+def test_descendants_know_the_other_names_of_the_classes():
+    rename = {"labels.rename": {"low": "bad", "top": "good"}}
+    student = fit([reviews(90, 0)], "verdict", rename, algorithm="one-shot").student
+    for seed in (1, 2):
+        student = fit([reviews(90, seed)], parent=student).student
+        assert sorted(student.classes_) == ["bad", "good", "mid"]
 
 
 def test_child_is_tested_on_half_of_the_few_new_rows_or_not_at_all():

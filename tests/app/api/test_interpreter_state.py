@@ -67,7 +67,9 @@ import fedkd
 record("import")
 for n_jobs in (1, 2):
     overrides = brief | {"run.n_jobs": n_jobs, "seeds": [n_jobs]}
-    result = fedkd.fit([rows[::2], rows[1::2]], "label", overrides=overrides, progress=False)
+    public = rows.drop(columns="label") + 0.1 if n_jobs == 1 else None  # Its check uses joblib.
+    sites = [rows[::2], rows[1::2]]
+    result = fedkd.fit(sites, "label", public=public, overrides=overrides, progress=False)
     record(f"fit {n_jobs}")
     fedkd.run(scenario, overrides | {"clients.count": 2}, progress=False)
     record(f"run {n_jobs}")
