@@ -188,7 +188,7 @@ def test_rows_are_recognized_without_a_column_or_in_capitals(is_table):
     parent = fit([rows], "outcome" if is_table else "verdict", algorithm="one-shot")
     changed = rows.assign(**({"glucose": np.nan} if is_table else {"body": rows.body.str.upper()}))
     child = fit([{"train": changed[:60], "test": changed[60:]}], parent=parent)
-    assert np.load(child.seeds[0].parent_overlap)["test"].mean() > 0.7
+    assert len(rows_of(child, "test")) < 35  # The parent has trained on four fifths of the 140.
 
 
 def test_column_that_the_parents_schema_lacks_is_named():
