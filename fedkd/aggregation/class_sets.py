@@ -56,10 +56,10 @@ def merge_class_sets[EnsembleT: Ensemble](
     probs = _fit_odds(total, weights, coverage, evidence)
     means = shares.mean(axis=0, dtype=np.float64)
     explained = shares.var(axis=0, dtype=np.float64) / (means * (1 - means)).clip(_MIN_EVIDENCE)
-    is_flat = (explained < MIN_RELATIVE_VARIANCE * np.median(explained)) & (coverage < 1).any(
-        axis=0
+    is_flat = explained < MIN_RELATIVE_VARIANCE * np.median(explained)
+    limits = np.where(
+        is_flat & (coverage < 1).any(axis=0), evidence.mean(axis=0, dtype=np.float64), 1
     )
-    limits = np.where(is_flat, evidence.mean(axis=0, dtype=np.float64), 1)
     factors = _limit_frequencies(probs, limits)
     return replace(predictions, consensus=Consensus(_normalize(probs * factors), factors, coverage))
 

@@ -246,8 +246,7 @@ def _declare_inputs(
 
 def _keep_choices(values: Table, simulated: Scenario) -> None:
     """State the automatic choices that would come out differently without the simulation's data."""
-    algorithm = simulated.plan.algorithm
-    if algorithm.name == "anchored" and values["data"].get("labeled") is False:
+    if simulated.plan.algorithm.name == "anchored" and values["data"].get("labeled") is False:
         # The job's default is a single round, which would refuse the settings of the rounds.
         set_value(values, "algorithm.name", "anchored")
     for key, value in _choices(simulated).items():
