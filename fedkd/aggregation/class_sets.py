@@ -5,7 +5,11 @@ that teacher's, by cross-entropy (Vongkulbhisal et al., 2019). With the mixture 
 Hunter's (2004) update finds it: q_c ← m_c / Σ_{k: c ∈ S_k} w_k / q(S_k). A secure sum is one
 teacher that has each class with some weight, its *coverage*.
 
-That objective says nothing about the odds between unconnected classes, and it follows a class's
+Teachers that learned from skewed classes contradict each other, and chains of their odds would add
+up the errors. The more their mean predictions disagree, the further each is first moved to the mean
+of all.
+
+The objective says nothing about the odds between unconnected classes, and it follows a class's
 only teacher even if that always answers the class. The *evidence* settles both: the excess of each
 probability over its own mean. The search starts from it. It also limits the frequency of a class
 whose probability hardly depends on the sample.
@@ -22,6 +26,10 @@ from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble
 NUM_UPDATES = 20
 # Of a class's explained variance to the median class's. Above it, a class may well be dominant.
 MIN_RELATIVE_VARIANCE = 0.25
+# In total variation, the disagreement of the teachers' means from which they are corrected, and
+# from which in full. Unskewed teachers stay below the first, and Dirichlet(0.6) exceeds the second.
+MIN_DISAGREEMENT, MAX_DISAGREEMENT = 0.04, 0.14
+MAX_SKEW_IN_SUM = 0.3  # likewise, from a teacher's mean prediction to equal classes
 MIN_RELATIVE_COUNT = 0.2  # of a class's samples to the mean class's
 _MIN_EVIDENCE = 1e-3  # so that no class is ruled out
 _TINY = 1e-12
@@ -45,7 +53,10 @@ def merge_class_sets[EnsembleT: Ensemble](
     coverage[:, ~coverage.any(axis=0)] = 1
     if (coverage == 1).all():
         return predictions
-    total, weights = _sum_own_classes(replace(weighted, prior_factors=None), coverage)
+    weighted = replace(weighted, prior_factors=None)
+    own = (coverage[: predictions.num_teachers] > 0).astype(np.float32)
+    own *= _align_priors(weighted, own)
+    total, weights = _sum_own_classes(weighted, own)
     if parent is not None:
         ratio = np.float32(parent.num_samples / max(predictions.client_sizes.sum(), 1))
         total += ratio * parent.probs.astype(np.float32)
@@ -61,7 +72,8 @@ def merge_class_sets[EnsembleT: Ensemble](
         is_flat & (coverage < 1).any(axis=0), evidence.mean(axis=0, dtype=np.float64), 1
     )
     factors = _limit_frequencies(probs, limits)
-    return replace(predictions, consensus=Consensus(_normalize(probs * factors), factors, coverage))
+    probs = _normalize(probs * factors)
+    return replace(predictions, consensus=Consensus(probs, own * factors, coverage))
 
 
 def _fit_odds(
@@ -81,20 +93,46 @@ def _fit_odds(
     return probs
 
 
+def _align_priors(teachers: Ensemble, has_class: Float32Array) -> Float32Array:
+    """Return factors toward the pooled prior for each teacher, shaped like ``has_class``."""
+    sums = np.full(has_class.shape, _TINY)
+    for rows in chunk_slices(teachers):
+        mask = teachers.read_mask(rows)
+        for index, probs in enumerate(read_teachers(teachers, rows)):
+            sums[index] += mask[index] @ _normalize(probs * has_class[index]).astype(np.float64)
+    means = _normalize(sums)
+    shares = compute_weights(teachers, slice(0, teachers.num_samples), (), "size").mean(axis=1)
+    pooled = (shares @ means)[None]
+    fitted = _fit_odds(pooled, shares[None], has_class, pooled)
+    disagreement = shares @ np.abs(_normalize(fitted * has_class + _TINY) - means).sum(axis=1) / 2
+    strength = np.interp(disagreement, (MIN_DISAGREEMENT, MAX_DISAGREEMENT), (0, 1))
+    return np.asarray((pooled / means.clip(_MIN_EVIDENCE)) ** strength, np.float32)
+
+
 def _sum_own_classes(
-    teachers: Ensemble, coverage: Float32Array
+    teachers: Ensemble, factors: Float32Array
 ) -> tuple[Float32Array, Float32Array]:
     """Return the mixture, and its weights of shape (num_samples, num_teachers).
 
-    A network leaves some probability on the classes that it lacks. Each update would amplify that.
+    The ``factors`` of each teacher are 0 for the classes that it lacks. A network leaves some
+    probability on those, which each update would amplify.
     """
     weights = compute_weights(teachers, slice(0, teachers.num_samples), (), "size")
     total = np.empty((teachers.num_samples, teachers.num_classes), np.float32)
     for rows in chunk_slices(teachers):
-        read = enumerate(read_teachers(teachers, rows))
-        own = (_normalize(probs * (coverage[index] > 0)) for index, probs in read)
-        total[rows] = weighted_sum(weights[:, rows], own)
+        read = zip(read_teachers(teachers, rows), factors, strict=True)
+        total[rows] = weighted_sum(weights[:, rows], (_normalize(p * own) for p, own in read))
     return total, weights.T
+
+
+def classes_in_sum(mean: FloatArray, has_class: BoolArray) -> BoolArray:
+    """Return the classes that a teacher with this mean prediction covers in a secure sum.
+
+    Nobody can correct a skewed teacher there, and dividing by the coverage would add to its bias.
+    It therefore counts as one that has all classes. Both arrays have shape (num_classes,).
+    """
+    skew = np.abs(mean - has_class / has_class.sum()).sum() / 2
+    return np.asarray(has_class | (skew >= MAX_SKEW_IN_SUM or has_class.sum() == 1))
 
 
 def find_scarce_classes(probs: FloatArray) -> BoolArray:
@@ -114,5 +152,5 @@ def _limit_frequencies(probs: Float32Array, limits: Float64Array) -> Float32Arra
     return factors
 
 
-def _normalize(values: Float32Array) -> Float32Array:
+def _normalize(values: FloatArray) -> Float32Array:
     return np.asarray(values / values.sum(axis=1, keepdims=True), np.float32)

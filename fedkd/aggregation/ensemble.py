@@ -72,7 +72,7 @@ class Consensus:
 
     Attributes:
         probs: Class probabilities, shape (num_samples, num_classes).
-        factors: What is left of each class's odds after the limits, shape (num_classes,).
+        factors: The correction of each teacher's own odds, shape (num_teachers, num_classes).
         coverage: That of the teachers and then any parent, with ones for an undeclared class.
     """
 
@@ -90,7 +90,7 @@ class Consensus:
         """
         has_class = self.coverage[teacher_index] == 1
         completed = self.probs[rows].copy()
-        own = probs[:, has_class] * self.factors[has_class]
+        own = probs[:, has_class] * self.factors[teacher_index, has_class]
         mass = completed[:, has_class].sum(axis=1, keepdims=True)
         completed[:, has_class] = own / own.sum(axis=1, keepdims=True) * mass
         return completed

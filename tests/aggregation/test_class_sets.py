@@ -7,6 +7,7 @@ import pytest
 from scipy.special import softmax
 
 from fedkd.aggregation.chunks import read_teacher
+from fedkd.aggregation.class_sets import classes_in_sum
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import AddedTeacher, ArrayEnsemble
 from fedkd.aggregation.means import geometric_mean, mixture
@@ -76,6 +77,29 @@ def test_teacher_that_always_answers_its_own_class_does_not_take_over(robust):
     ensemble.probs[:, 2] = 0.02 * ensemble.probs[:, 2] + 0.98 * np.eye(5)[4]
     predicted = mixture(fit_ensemble(ensemble, AggregationConfig(robust=robust))).argmax(axis=1)
     assert (predicted == labels)[labels < 4].mean() > 0.85
+
+
+def test_teachers_of_skewed_classes_do_not_add_up_their_biases():
+    labels, probs = posterior(6, signal=2)
+    ensemble = teachers(probs, [[0, 1, 2], [1, 2, 3], [2, 3, 4], [3, 4, 0], [4, 0, 1]])
+    ensemble.probs[:] *= 1 + 19 * np.eye(5)
+    ensemble.probs[:, :2, 2] /= 10
+    ensemble.probs[:] /= ensemble.probs.sum(axis=2, keepdims=True)
+    merged = mixture(fit_ensemble(ensemble, UNCORRECTED))
+    hits = [(p.argmax(axis=1) == labels).mean() for p in (merged, probs)]
+    assert hits[0] > hits[1] - 0.03
+
+
+@pytest.mark.parametrize(
+    ("mean", "has_class", "expected"),
+    [
+        ([0.6, 0.4, 0], [1, 1, 0], [1, 1, 0]),
+        ([0.95, 0.05, 0], [1, 1, 0], [1, 1, 1]),
+        ([1, 0, 0], [1, 0, 0], [1, 1, 1]),
+    ],
+)
+def test_skewed_teacher_covers_all_classes_in_a_sum(mean, has_class, expected):
+    assert classes_in_sum(np.array(mean), np.array(has_class, bool)).tolist() == expected
 
 
 def test_class_that_dominates_a_hard_task_keeps_its_frequency():
