@@ -52,11 +52,13 @@ class LabelSpec:
 
         Among numbered classes, one that an update has added as a free number is that number.
         """
-        taken = set(self.original.values())
+        taken = list(self.original.values())
+        has_numbers = label_type(taken) == "int"
         labels: dict[str, Any] = {}
         for name in class_names:
-            number = _parse(name, "int") if label_type(taken) == "int" else None
-            labels[name] = self.original.get(name, None if number in taken else number)
+            number = _parse(name, "int") if has_numbers else None
+            is_free = name not in self.original and number not in taken
+            labels[name] = number if is_free else self.original.get(name)
         return {} if None in labels.values() else labels
 
     def save(self, folder: Path) -> None:

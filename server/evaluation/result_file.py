@@ -23,6 +23,7 @@ from fedkd.federation.releases.replies import SCALAR_REPLIES
 from fedkd.federation.releases.steps import Sums
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.trust import ships_with_fedkd
+from fedkd.models.serialization import REPLAY_FILE, SETTINGS_FILE
 from fedkd.results.seed_result import SeedResult
 from fedkd.results.seed_warnings import warning_code
 
@@ -131,7 +132,8 @@ def model_files_hash(folder: RunDirectory, key: str) -> str:
     directory = folder.student(key)
     hasher = hashlib.sha256()
     for file in sorted(directory.rglob("*")):
-        if file.is_file() and file.suffix in {".safetensors", ".json", ".txt"}:
+        is_record = file.name in (SETTINGS_FILE, REPLAY_FILE)  # They come with the model card.
+        if file.is_file() and file.suffix in {".safetensors", ".json", ".txt"} and not is_record:
             hasher.update(f"{file.relative_to(directory).as_posix()}\0".encode())
             hasher.update(hashlib.sha256(file.read_bytes()).digest())
     return hasher.hexdigest()

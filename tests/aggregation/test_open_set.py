@@ -205,7 +205,7 @@ def test_refusing_and_private_clients_send_only_probabilities(tmp_path):
     ]
     folder = run(small(tmp_path, public=True, clients=SHARDS, privacy={"override": override}))
     sent = {(e["client"], name) for e in folder.records("ledger") for name in e["arrays"]}
-    extra = {("client-3", "log_odds"), ("client-3", "class_prior")}
+    extra = {("client-0", "classes"), ("client-3", "log_odds"), ("client-3", "class_prior")}
     assert sent == {(f"client-{index}", "probs") for index in range(4)} | extra
     refusal = PrivacyPolicy(allow=["defaults", "-instance_weights"])
     assert not merge_policies(refusal, PrivacyPolicy()).permits_instance_weights

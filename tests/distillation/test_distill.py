@@ -336,7 +336,7 @@ def test_augmented_table_keeps_its_values_and_dtypes():
         ("teachers[0]", {"teachers": FRAME[::-1], "transfer": pd.Series(TEXTS)}),
         ("teachers[1]", {"teachers": [PROBS, np.full((120, 2), 0.5)]}),
         ("class_names", {"teachers": [FRAME, PROBS]}),
-        ("class_names", {"teachers": [FRAME, FRAME.rename(columns=str.upper)]}),
+        ("class_names", {"teachers": [FRAME, FRAME.add_prefix("other ")]}),
         ("class_names", {"teachers": FRAME, "cost": 1 - np.eye(3)}),
         ("class_names", {"class_names": ["a", "a", "b"]}),
         ("transfer", {"transfer": pd.DataFrame({"review": TEXTS}), "input_column": "body"}),

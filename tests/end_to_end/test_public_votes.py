@@ -43,10 +43,10 @@ def test_votes_are_the_default_only_where_they_are_allowed(tmp_path, changes, al
 
 
 @pytest.mark.slow
-def test_public_rows_need_no_schema_and_a_drowned_class_is_reported(tmp_path):
+def test_votes_on_public_rows_report_a_drowned_class(tmp_path):
     rows = patients(750)
     rows.loc[:4, "outcome"] = "rare"
-    changes = {"data.schema": None, "data.transfer.num_augmented": 200, "run.baselines": False}
+    changes = {"data.transfer.num_augmented": 200, "run.baselines": False}
     folder = run(hospitals(tmp_path, rows, **PUBLIC | changes | {"algorithm.rounds": 2}))
     assert charged(folder, "client-0") == ["class_sums", "votes", "votes"]
     result = read_result(folder)

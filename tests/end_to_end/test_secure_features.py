@@ -5,6 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd._utils.files import read_json
 from fedkd.algorithms import Total
 from fedkd.errors import QuorumError
@@ -101,7 +102,11 @@ def test_secure_rounds_with_a_server_teacher_need_no_test_set(soft_labels, tmp_p
     ("weights", "aggregation"),
     [("size", UNTUNED), ("bias", {"instance_weights": "none", "prior_strength": 0.5})],
 )
-def test_server_teacher_is_added_after_the_sum(weights, aggregation, soft_labels, tmp_path):
+def test_server_teacher_is_added_after_the_sum(
+    weights, aggregation, soft_labels, tmp_path, monkeypatch
+):
+    # A sum hides each teacher's classes, so only the unmasked run could merge those exactly.
+    monkeypatch.setattr(ClassifierClient, "_declares_classes", False)
     changes = {
         "server": {"source": str(write_server_csv(tmp_path / "server.csv")), "max_samples": 60},
         "method": [{"name": "cross-entropy", "weights": weights}],

@@ -84,7 +84,7 @@ def _check_test_leakage(
     """Warn if the test set is held out from files that pretrained classifiers may have seen."""
     pairs = zip(federation.clients, teachers, strict=True)
     names = [c.name for c, teacher in pairs if isinstance(teacher, PretrainedTeacher)]
-    if not (names and scenario.data.has_test_set):
+    if not (names and scenario.data.has_test_scores):
         return
     splits = (source.files for source in resolve_sources(scenario.data.source))
     if any("train" in files and "test" not in files for files in splits):

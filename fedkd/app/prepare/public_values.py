@@ -55,19 +55,30 @@ def _find_private_values(scenario: Scenario) -> Iterator[ScenarioError]:
         )
 
 
+def may_draft(scenario: Scenario) -> bool:
+    """Return whether a simulation may take a table's ranges and categories from its rows."""
+    privacy = scenario.plan.privacy
+    return not privacy.hides_values or (_is_published(scenario) and not privacy.uses_dp)
+
+
 def _needs_schema(scenario: Scenario) -> bool:
     """Return whether a simulation without a schema would read a table's layout from private rows.
 
     Public rows give the ranges and categories. Under DP, not even a column's type may depend on a
     private cell, unless the dataset is a published one.
     """
-    data = scenario.data
-    if data.input_type != "table" or not scenario.plan.has_client_data:
+    if scenario.data.input_type != "table" or not scenario.plan.has_client_data:
         return False
+    if scenario.plan.sampling:
+        return not may_draft(scenario)
+    return scenario.plan.privacy.uses_dp and not _is_published(scenario)
+
+
+def _is_published(scenario: Scenario) -> bool:
+    data = scenario.data
     source = list(data.source.values()) if isinstance(data.source, dict) else data.source
     sources = [source] if isinstance(source, str) else source
-    is_published = all(is_dataset_name("dataset", name) for name in sources)
-    return bool(scenario.plan.sampling) or (scenario.plan.privacy.uses_dp and not is_published)
+    return all(is_dataset_name("dataset", name) for name in sources)
 
 
 def _describe_draft(draft: dict[str, object], file: str | None) -> str:

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fedkd._utils.arrays import AnyArray
+from fedkd.app.prepare.public_values import may_draft
 from fedkd.app.scenario.config import Scenario
 from fedkd.columns.cells import Coded, number_cells
 from fedkd.columns.people import MIN_COUNT
@@ -31,7 +32,7 @@ def draft_missing_domains(
     The draft also covers the ``earlier`` schema of a parent.
     """
     rows = _training_rows(federation)
-    if rows is None or scenario.plan.privacy.hides_values or not scenario.plan.has_client_data:
+    if rows is None or not (may_draft(scenario) and scenario.plan.has_client_data):
         return federation
     given = to_data_schema(rows.schema)
     undeclared = [column.name for column in given.model_columns if not has_domain(column)]

@@ -9,10 +9,14 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 
-from fedkd._utils.host_process import CALL_VARIABLES
+from fedkd._utils.host_process import CALL_VARIABLES, SharedChange, default_variables
 
 _IS_BLOCKED: ContextVar[bool] = ContextVar("is_hub_blocked", default=False)
+# Transformers would replace a model's layers with code from the Hub. This may only last for a load,
+# since it also makes the user's own models raise as soon as their mode changes.
+_OWN_LAYERS = SharedChange(partial(default_variables, USE_HUB_KERNELS="0"))
 
 
 @contextmanager
@@ -26,7 +30,7 @@ def without_hub() -> Iterator[None]:
     wants_kernels = os.environ.get("USE_HUB_KERNELS", "").upper() in ("1", "ON", "TRUE", "YES")
     token = _IS_BLOCKED.set(not wants_kernels)
     try:
-        with CALL_VARIABLES:
+        with CALL_VARIABLES, _OWN_LAYERS:
             yield
     finally:
         _IS_BLOCKED.reset(token)

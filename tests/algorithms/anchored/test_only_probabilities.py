@@ -47,7 +47,7 @@ PUBLIC_FIELDS |= {"label_id", "bytes"}
 
 
 def other_content(recorder, folder):
-    """Name all that clients sent besides probabilities on the queries, and their public facts."""
+    """Name all that clients sent besides probabilities, their classes, and their public facts."""
     others = set()
     num_arrays = 0
     for direction, _, _, data in recorder.messages:
@@ -64,7 +64,7 @@ def other_content(recorder, folder):
         others.update(*content.metric_records.values())
     assert num_arrays
     others.update(*(entry["metric_names"] for entry in folder.records("ledger")))
-    return others - PUBLIC_FIELDS
+    return others - PUBLIC_FIELDS - {"classes"}
 
 
 @pytest.mark.slow

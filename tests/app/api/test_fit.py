@@ -215,10 +215,14 @@ def test_dp_needs_a_schema_and_offers_a_draft_that_runs(privacy):
     assert inferred([NORTH, SOUTH], schema=names["schema"], **privacy).privacy.epsilon == 1
 
 
+def declared(*arguments):
+    return draft_schema(*arguments).model_copy(update={"origin": "declared"})
+
+
 @pytest.mark.slow
 def test_schema_alone_selects_the_inputs():
     sites = [NORTH.assign(sex="f"), SOUTH.assign(sex="f")]
-    scenario = inferred(sites, epsilon=1, schema=draft_schema([NORTH], ["age", "sex", "ill"]))
+    scenario = inferred(sites, epsilon=1, schema=declared([NORTH], ["age", "sex", "ill"]))
     assert scenario.data.input_columns == ("age", "sex")
 
 
@@ -226,7 +230,7 @@ def test_schema_alone_selects_the_inputs():
 def test_continuous_label_keeps_other_measurements_and_needs_public_bins_under_dp():
     sites = [rows.assign(months=12 * rows.age) for rows in (NORTH, SOUTH)]
     assert inferred(sites, "age").data.input_columns == ("bp", "sex", "ill")
-    private = {"epsilon": 1, "schema": draft_schema([NORTH], ["bp"])}
+    private = {"epsilon": 1, "schema": declared([NORTH], ["bp"])}
     with raises(ValueError, key="bins"):
         inferred(sites, "age", bins=3, **private)
     assert inferred(sites, "age", bins=[0, 50, 100], **private).labels.values == (25, 75)
@@ -241,7 +245,7 @@ def test_repeated_headings_are_numbered_as_in_a_file():
 
 @pytest.mark.slow
 def test_run_takes_a_schema_as_an_object():
-    schema = draft_schema([NORTH, SOUTH])
+    schema = declared([NORTH, SOUTH])
     for given in (schema, schema.to_dict()):
         data = {"source": [NORTH, SOUTH], "label_column": "ill", "schema": given}
         plan = fedkd.plan({"data": data, "privacy.epsilon": 1})

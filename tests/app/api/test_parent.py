@@ -104,7 +104,7 @@ def test_comparison_leaves_out_the_rows_that_the_parent_trained_on(first, second
     trained = set(rows(first.seeds[0], "private"))
     unseen = [key for key in rows(second.seeds[0], "test") if key not in trained]
     scores = second.comparison
-    assert scores.unseen.all() and len(unseen) < len(rows(second.seeds[0], "test"))
+    assert scores.unseen.all() and len(unseen) == len(rows(second.seeds[0], "test"))
     assert scores.loc["all sites"].num_samples.sum() == len(unseen)
     assert scores.loc[["north", "south"]].num_samples.sum() == len(unseen)
     assert scores.loc["all sites", "old"].parent > 0.9

@@ -66,7 +66,7 @@ def test_numbers_are_not_parsed_one_by_one(infer, suffix):
     WRITERS[suffix](frame[:1500], files[0])
     WRITERS[suffix](frame[1500:], files[1])
     with cProfile.Profile() as profile:
-        draft = infer(files).draft
+        draft = infer(files).settings["data"]["schema"]
         draft.write("schema.json")
         spec = InputSpec.of(load(files, schema="schema.json").splits["train"].inputs)
         for rows in (frame, frame.astype("Float64"), frame.to_numpy()[:, :3]):

@@ -11,6 +11,7 @@ from fedkd._utils.files import read_arrays
 from fedkd.app.audit.run import audit_seed
 from fedkd.app.check.classifier_check import dry_run
 from fedkd.app.run.task_type import get_task
+from fedkd.data.schema import DataSchema
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import ModelError, PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
@@ -169,6 +170,9 @@ def test_linear_student_on_the_same_features_is_the_prototype_head(tmp_path):
     table.to_csv(tmp_path / "data.csv", index=False)
     model = {"model": "mlp", "hidden_sizes": [], "epochs": 1}
     changes = {"data.input_type": "table", "teacher": model, "student": model}
+    fields = [{"name": name, "type": "number"} for name in table.columns[:-1]]
+    DataSchema.from_dict({"fields": fields}).write(tmp_path / "schema.json")
+    changes["data.schema"] = str(tmp_path / "schema.json")
     changes["method.0.calibration"] = "none"  # It would shift the head's intercepts.
     result = outcome(complete(tiny(tmp_path, PRIVATE, changes, public=True)))
     head, student = result["baselines"]["generator-classifier"], result["methods"]["cross-entropy"]

@@ -14,7 +14,7 @@ from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import dump_scenario, load_scenario
 from fedkd.cache.stages import read_stamps
 from fedkd.calibration.validation import VALIDATION_FRACTION
-from fedkd.errors import DataError, PolicyError, ReleaseError, ScenarioError
+from fedkd.errors import PolicyError, ReleaseError, ScenarioError
 from fedkd.federation.run_directory import GENERATOR_FILE, RunDirectory
 from fedkd.generators import EmbeddingKind, TableGenerator, load_generator
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -312,7 +312,7 @@ def test_real_and_emulated_masks_share_the_noise_of_small_sites(tmp_path, monkey
 
 @pytest.mark.slow
 def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
-    with raises(DataError, code="undeclared_domain"):
+    with raises(ScenarioError, code="schema_required"):
         make_plan(hospitals(tmp_path, **{"privacy.epsilon": 1, "data.schema": None}))
     scenario = hospitals(tmp_path, **NO_BASELINES, **{"privacy.epsilon": 0.01})
     assert "low_signal" in notices(make_plan(scenario))

@@ -170,7 +170,7 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
         (
             {
                 "clients.count": 2,
-                "teacher.override": [{"clients": [1], "label_map": {"bad": "no"}}],
+                "teacher.override": [{"clients": [1], "label_map": {"bad": "no", "good": "yes"}}],
             },
             "teacher.label_map",
         ),

@@ -89,7 +89,10 @@ def tables(root, **changes):
     rows = patients(600).astype({"glucose": object})
     rows.loc[:11, "ward"] = "Quill clinic"  # enough to be drafted
     rows.loc[12, "ward"] = "Quill annex"
-    draft_schema([rows.drop(columns="outcome")]).write(root / "Quill.schema.json")
+    schema = draft_schema([rows.drop(columns="outcome")])
+    if "privacy.epsilon" in changes:  # DP refuses a draft.
+        schema = schema.model_copy(update={"origin": "declared"})
+    schema.write(root / "Quill.schema.json")
     rows.loc[20:30, "glucose"] = "see Mrs Quillfeather"
     rows.to_csv(root / "Quill.csv", index=False)
     settings = {
@@ -120,9 +123,9 @@ def test_table_runs_share_no_cell_rare_category_or_path(tmp_path):
         assert any("Mrs Quillfeather" in text and str(root) in text for text in results.warnings)
         html = results.report.read_text(encoding="utf-8")
         assert html.index(f'data-code="{scope}"') < html.index("<h2")
-        assert card(results).data["private_values"] == ["schema"]
-        header = results.seeds[0].generator.read_bytes().partition(b"\n")[0]
-        assert b"Quill clinic" in header and "DO_NOT_PUBLISH" in json.loads(header)[1]
+    assert [card(r).data.get("private_values") for r in (exact, private)] == [["schema"], None]
+    header = exact.seeds[0].generator.read_bytes().partition(b"\n")[0]
+    assert b"Quill clinic" in header and "DO_NOT_PUBLISH" in json.loads(header)[1]
 
 
 @pytest.mark.slow

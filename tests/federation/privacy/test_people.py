@@ -17,6 +17,7 @@ from fedkd._utils.plugins import load_plugins
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.model_cards import privacy_metadata
 from fedkd.app.run.task_type import make_plan
+from fedkd.data.schema import DataSchema
 from fedkd.data.types import to_inputs
 from fedkd.errors import PolicyError
 from fedkd.federation.ancestors import read_lineage
@@ -214,7 +215,11 @@ def test_run_with_groups_protects_people_at_the_epsilon_of_dp_accounting(
     tables = {"privacy": privacy | {"epsilon": 3}, "teacher": model, "student": model}
     tables["clients"] = {"count": 4, "evaluate_student": "statistics" in privacy}
     tables["run"] = {"baselines": False}
-    planned = scenario(visits(), tables, transfer={"source": "public.csv", "num_augmented": 0})
+    DataSchema.from_dict({"fields": [{"name": n, "type": "number"} for n in public]}).write(
+        "s.json"
+    )
+    transfer = {"source": "public.csv", "num_augmented": 0}
+    planned = scenario(visits(), tables, transfer=transfer, schema="s.json")
     plan = make_plan(planned)
     assert "person_not_covered" not in codes(plan.warnings)
     assert any("one person's records" in text for _, text in plan.releases)

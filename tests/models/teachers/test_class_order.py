@@ -69,7 +69,9 @@ def test_error_names_a_key_that_maps_the_classes_of_only_that_teacher(scenario):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cv", [None, 2])
-def test_site_has_no_gain_over_a_teacher_in_the_wrong_order(scenario, cv):
+def test_site_has_no_gain_over_a_teacher_in_the_wrong_order(scenario, cv, monkeypatch):
+    # These teachers were never trained, so they cannot know the test set.
+    monkeypatch.setattr("fedkd.app.prepare.pretrained_checks._check_test_leakage", lambda *_: ())
     sites = {name: prices(name, 40) for name in "ab"}
     teachers = [{"model": bare, "class_names": order} for order in (OWN_ORDER, GUESS)]
     settings = {"data.source": sites, "data.cv": cv, "run.baselines": True, "student.epochs": 2}

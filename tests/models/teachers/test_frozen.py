@@ -44,7 +44,7 @@ def test_frozen_transformers_outputs_are_mapped_by_class_name(
     assert names == TEACHER_CLASSES
     np.testing.assert_allclose(predictions, raw_probs[:, [1, 2, 0]])
     with raises(ModelError, code="unmapped_classes", value=list(TEACHER_CLASSES)):
-        FrozenTeacher(name=str(tmp_path)).check(TEXTS, LABELS)
+        FrozenTeacher(name=str(tmp_path)).check(TEXTS, ["yes", "no"])
 
 
 def test_model_larger_than_memory_is_rejected(tiny_bert: str, monkeypatch) -> None:

@@ -71,7 +71,7 @@ def test_teacher_classes_are_mapped_by_name(
     ("names", "settings", "fields"),
     [
         (("LABEL_0", "LABEL_1"), {}, {"code": "unmapped_classes", "value": ["LABEL_0", "LABEL_1"]}),
-        (("Good", "Bad"), {}, {"code": "unmapped_classes", "value": ["Good", "Bad"]}),
+        (("good", "GOOD"), {}, {"code": "unmapped_classes", "value": ["GOOD"]}),
         (("great", "awful"), {"on_unmapped": "drop"}, {"code": "unmapped_classes"}),
         (
             ("good", "bad"),
