@@ -1,6 +1,7 @@
 """Anchored rounds in whole runs: their gain, when they stop, and who takes part."""
 
 from collections import Counter
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from fedkd.app.scenario.load import load_scenario
 from fedkd.federation._flower.serde import decode_content
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.methods.anchored_update import Updater
 from fedkd.methods.kd import KD
 from fedkd.models.training.divergence import tolerate_divergence
 from fedkd.models.training.trainer import predict_proba
@@ -123,8 +125,10 @@ def test_method_without_a_loss_gains_nothing_from_the_first_methods_student(
 def test_secure_aggregation_gives_the_rounds_of_a_plain_run_without_clipping(
     secure, tmp_path, monkeypatch
 ):
-    """Clipping needs each client's own change, so it is the one thing that masks take away."""
+    """Clipping and the increase limit need each client's own change, so masks take those away."""
     monkeypatch.setattr("fedkd.aggregation.anchored_targets.CLIP_FACTOR", np.inf)
+    plan = Updater.plan
+    monkeypatch.setattr(Updater, "plan", lambda *args: replace(plan(*args), min_gain_share=0.0))
     plain = run(skewed(tmp_path))
     assert not any(record["clipped"] for record in read_result(secure).rounds)
     assert held_out_losses(secure) == pytest.approx(held_out_losses(plain), abs=0.005)

@@ -147,10 +147,11 @@ def test_zero_test_size_leaves_all_other_labeled_samples_to_the_clients():
         "test_size": 0,
         "transfer": {"from": "train", "max_samples": 40, "num_augmented": 0},
     }
+    methods = ["knot", {"name": "lelp", "splitter": "pca"}]  # k-means could fall back by chance.
     result = fedkd.run(
-        {"data": data, "clients.count": 2, "teacher.hidden_size": 16, "method": ["knot", "lelp"]}
+        {"data": data, "clients.count": 2, "teacher.hidden_size": 16, "method": methods}
     )
-    assert list(result.metrics) == ["agreement", "kl", "fell_back_to_kd", "epsilon"]
+    assert list(result.metrics) == ["agreement", "kl", "epsilon"]
     assert sum(read_result(result.seeds[0]).train_sizes.values()) == 60
 
 
