@@ -26,6 +26,7 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import to_data_schema
 from fedkd.federation.privacy.allow_list import (
     DEFAULTS,
+    NOISY_STATISTICS,
     SHARED_ENTRIES,
     how_to_allow,
 )
@@ -84,7 +85,9 @@ def inherit_releases(values: Table, student: Path, roster: Collection[str] | Non
         values.setdefault("algorithm", settings["algorithm"])
     if settings[HAS_REAL_QUERIES]:
         source = settings["data"].get("transfer", {}).get("source")
-        _inherit_queries(data, source, has_consent=DEFAULTS in (stated.get("allow") or ()))
+        entry = NOISY_STATISTICS if privacy.uses_dp else "exact_statistics"
+        has_consent = DEFAULTS in (stated.get("allow") or ())
+        _inherit_queries(data, source, widens=privacy.any_client_allows(entry) and not has_consent)
 
 
 def inherit_inputs(values: Table, student: Path, snapshots: Path) -> None:
@@ -145,15 +148,15 @@ def _input_keys(spec: InputSpec) -> Table:
     )
 
 
-def _inherit_queries(data: Table, source: str | None, *, has_consent: bool) -> None:
-    """Use the parent's public samples again. Without any, clients would have to send statistics."""
+def _inherit_queries(data: Table, source: str | None, *, widens: bool) -> None:
+    """Use the parent's public samples again, or refuse if their lack ``widens`` what is sent."""
     transfer = data.get("transfer") or {}
     is_open = isinstance(transfer, dict) and not transfer.keys() & {"source", "from", "generator"}
     if not (is_open and data.get("labeled", True)):
         return
     if source and (is_dataset_name("dataset", source) or Path(source).exists()):
         data["transfer"] = transfer | {"source": os.path.normpath(source)}
-    elif not has_consent:
+    elif widens:
         raise parent_error(
             "The parent was distilled on public samples, which are no longer at hand. Without "
             "$key, the sites would have to send statistics from which to generate samples.",

@@ -101,7 +101,7 @@ def test_saved_student_of_public_samples_gets_no_statistics_unasked():
         fit(sites, parent=parent.student)
     assert released(fit(sites, parent=parent.student, public=public)) == released(parent)
     shy = fit(sites, "verdict", public=public, algorithm="one-shot", share="probabilities").student
-    with raises(ScenarioError, key="public", mentions=["share='statistics'"]):
+    with raises(PolicyError, mentions=["share='statistics'"]):
         fit(sites, parent=shy)
     assert released(fit(sites, parent=shy, share="statistics")) > {"probabilities"}
 
