@@ -57,7 +57,7 @@ def commands() -> list[str]:
 
 @pytest.mark.parametrize("line", commands())
 def test_documented_cli_commands_parse(line: str) -> None:
-    words = shlex.split(line, comments=True)
+    words = shlex.split(line.partition(" > ")[0], comments=True)  # The shell redirects.
     name, *rest = words[words.index("fedkd") :]
     command = typer.main.get_command(app)
     while hasattr(command, "commands"):
