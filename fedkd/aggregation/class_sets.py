@@ -55,8 +55,9 @@ def merge_class_sets[EnsembleT: Ensemble](
         return predictions
     weighted = replace(weighted, prior_factors=None)
     own = (coverage[: predictions.num_teachers] > 0).astype(np.float32)
-    own *= _align_priors(weighted, own)
-    total, weights = _sum_own_classes(weighted, own)
+    weights = compute_weights(weighted, slice(0, weighted.num_samples), (), "size").T
+    own *= _align_priors(weighted, own, weights.mean(axis=0))
+    total = _sum_own_classes(weighted, own, weights)
     if parent is not None:
         ratio = np.float32(parent.num_samples / max(predictions.client_sizes.sum(), 1))
         total += ratio * parent.probs.astype(np.float32)
@@ -93,15 +94,16 @@ def _fit_odds(
     return probs
 
 
-def _align_priors(teachers: Ensemble, has_class: Float32Array) -> Float32Array:
-    """Return factors toward the pooled prior for each teacher, shaped like ``has_class``."""
+def _align_priors(
+    teachers: Ensemble, has_class: Float32Array, shares: Float32Array
+) -> Float32Array:
+    """Return factors like ``has_class`` toward the prior pooled by the teachers' ``shares``."""
     sums = np.full(has_class.shape, _TINY)
     for rows in chunk_slices(teachers):
         mask = teachers.read_mask(rows)
         for index, probs in enumerate(read_teachers(teachers, rows)):
             sums[index] += mask[index] @ _normalize(probs * has_class[index]).astype(np.float64)
     means = _normalize(sums)
-    shares = compute_weights(teachers, slice(0, teachers.num_samples), (), "size").mean(axis=1)
     pooled = (shares @ means)[None]
     fitted = _fit_odds(pooled, shares[None], has_class, pooled)
     disagreement = shares @ np.abs(_normalize(fitted * has_class + _TINY) - means).sum(axis=1) / 2
@@ -110,19 +112,18 @@ def _align_priors(teachers: Ensemble, has_class: Float32Array) -> Float32Array:
 
 
 def _sum_own_classes(
-    teachers: Ensemble, factors: Float32Array
-) -> tuple[Float32Array, Float32Array]:
-    """Return the mixture, and its weights of shape (num_samples, num_teachers).
+    teachers: Ensemble, factors: Float32Array, weights: Float32Array
+) -> Float32Array:
+    """Return the mixture, given ``weights`` of shape (num_samples, num_teachers).
 
     The ``factors`` of each teacher are 0 for the classes that it lacks. A network leaves some
     probability on those, which each update would amplify.
     """
-    weights = compute_weights(teachers, slice(0, teachers.num_samples), (), "size")
     total = np.empty((teachers.num_samples, teachers.num_classes), np.float32)
     for rows in chunk_slices(teachers):
         read = zip(read_teachers(teachers, rows), factors, strict=True)
-        total[rows] = weighted_sum(weights[:, rows], (_normalize(p * own) for p, own in read))
-    return total, weights.T
+        total[rows] = weighted_sum(weights[rows].T, (_normalize(p * own) for p, own in read))
+    return total
 
 
 def classes_in_sum(mean: FloatArray, has_class: BoolArray) -> BoolArray:
