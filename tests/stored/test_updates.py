@@ -1,5 +1,7 @@
 """What a release stored for an update keeps its meaning: lineage, consent and spent budget."""
 
+import os
+
 import pytest
 
 from fedkd.app.deploy import enrollment
@@ -30,6 +32,17 @@ def test_deployed_child_keeps_its_parent_and_the_budget_of_both_jobs(release, na
     ledger = root / name / "clients/a/state/ledger.jsonl"
     options = "--client", ledger, "--verify", root / name / "server/roster.json"
     assert "ledgers match" in command("ledger", root / values["run"], *options)
+
+
+@deployments
+@pytest.mark.parametrize("newest", [0, 1])
+def test_reported_budget_does_not_depend_on_the_times_of_files(release, name, copied, newest):
+    values = expected(release, "updates")["deployments"][name]
+    server = copied("updates") / name / "server"
+    for file in server.glob("work/runs/*/*/*/ledger.jsonl"):
+        time = 2 if file.parents[1].name == values["jobs"][newest] else 1
+        os.utime(file, (time, time))
+    assert_contains(archives.spending(server), values["spending"][f"{name}/server"])
 
 
 @deployments

@@ -19,8 +19,9 @@ from fedkd.federation.privacy.accountant import compute_epsilon, compute_unmaske
 from fedkd.federation.privacy.budget import SEEN_FILE, open_budget
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import get_privacy_unit, guarantees_by_client, weakest_unit
-from fedkd.federation.privacy.ledger import LEDGER_FILE, read_ledger
+from fedkd.federation.privacy.ledger import LEDGER_FILE, LedgerEntry, read_ledger
 from fedkd.federation.privacy.policy import POLICY_FILE
+from fedkd.federation.protocol.receipts import RECEIPT
 
 
 class _PolicyBudget(BaseModel):
@@ -66,12 +67,21 @@ def _own_total(folder: Path) -> BudgetStatus:
 
 def _reported_totals(folder: Path) -> list[BudgetStatus]:
     """Read the last run with a release. Each release states its client's total over all jobs."""
-    files = (folder / WORK_DIR).glob(f"runs/*/*/*/{LEDGER_FILE}")
-    for file in sorted(files, key=lambda file: file.stat().st_mtime_ns, reverse=True):
-        releases = [entry for entry in read_ledger(file) if get_privacy_unit(entry)]
-        if releases:
-            return [
-                BudgetStatus(client=name, job=file.parents[1].name, **vars(guarantee))
-                for name, guarantee in sorted(guarantees_by_client(releases).items())
-            ]
-    return []
+    runs = (
+        (file.parents[1].name, releases)
+        for file in (folder / WORK_DIR).glob(f"runs/*/*/*/{LEDGER_FILE}")
+        if (releases := [entry for entry in read_ledger(file) if get_privacy_unit(entry)])
+    )
+    job, latest = max(runs, key=lambda run: _order(run[1][-1]), default=("", []))
+    return [
+        BudgetStatus(client=name, job=job, **vars(guarantee))
+        for name, guarantee in sorted(guarantees_by_client(latest).items())
+    ]
+
+
+def _order(entry: LedgerEntry) -> tuple[str, int]:
+    """Order releases by their time, and within a second by their place in the client's ledger.
+
+    The files' own times would not do, since a copied or restored directory has other ones.
+    """
+    return entry.get("time", ""), entry.get(RECEIPT, {}).get("number", 0)
