@@ -82,8 +82,9 @@ class ClientSettings(ServiceSettings):
         1.0,
         ge=0,
         le=600,
-        description="Under DP, no reply is faster, and slower ones are delayed by up to their own "
-        "duration, so that time reveals little about a record. 0 turns the delays off.",
+        description="Under DP, no reply that reads private data is faster, and slower ones are "
+        "delayed by up to their own duration, so that time reveals little about a record. 0 turns "
+        "the delays off.",
     )
 
 

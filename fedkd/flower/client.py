@@ -95,5 +95,5 @@ def _serve(directory: NodeDirectory, message: Message, context: Context) -> Mess
     own = Context(
         context.run_id, context.node_id, {"data-dir": str(state)}, RecordDict(), {"run-folder": run}
     )
-    with directory.serving(run), coarse_reply_time(state, run, message.metadata.message_type):
+    with directory.serving(run), coarse_reply_time(state, run, message):
         return apps.client_app()(message, own)

@@ -132,7 +132,7 @@ def handle_requests(pipe: Connection, data: str) -> None:
         context = Context(run, node, {"data-dir": data}, RecordDict(), config)
         try:
             folder = str(config.get("run-folder"))
-            with coarse_reply_time(Path(data), folder, message.metadata.message_type):
+            with coarse_reply_time(Path(data), folder, message):
                 reply = app(message, context)
         except Exception as error:  # Unknown request type; handlers return errors as refusals.
             logger.error("Request %s failed: %r", message.metadata.message_type, error)

@@ -1,13 +1,17 @@
 """A coordinator tries to read a record from how long DP training takes."""
 
+import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 
+from fedkd.app.deploy import reply_times
 from fedkd.app.deploy.approval.decisions import receive_job
 from fedkd.app.deploy.approval.job_plan import JobPlan
+from fedkd.app.deploy.reply_times import coarse_reply_time, round_up
 from fedkd.app.deploy.worker import handle_requests
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.errors import ScenarioError
@@ -17,7 +21,9 @@ from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.ledger import read_ledger
 from fedkd.federation.privacy.mechanisms import pate
-from fedkd.federation.protocol.messages import read_refusal, request_content
+from fedkd.federation.protocol.messages import REQUEST, read_refusal, request_content
+from fedkd.federation.requests import SEND, STEP
+from tests.app.deploy import hospitals, jobs
 from tests.app.deploy.coordinator import PUBLIC, ask, forge, offer
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import DP_SGD, PATE, configure, deploy_reviews
@@ -94,8 +100,6 @@ def test_pate_is_charged_for_its_approved_votes_when_training_starts(tmp_path, m
 
 @pytest.mark.parametrize("minimum", [0.5, 3])
 def test_reply_times_are_coarse(minimum):
-    from fedkd.app.deploy.reply_times import round_up
-
     elapsed = np.geomspace(1e-3, 500, 2000)
     for phase in (0, 0.3, 0.99):
         sent = np.array([round_up(seconds, minimum, phase) for seconds in elapsed])
@@ -104,13 +108,17 @@ def test_reply_times_are_coarse(minimum):
         assert 1e5 <= round_up(1e5, minimum, phase) <= 1e5 + 600
 
 
-@pytest.mark.parametrize(("policy", "num_delays"), [(DP_SGD, 1), ("", 0)])
-def test_worker_delays_even_refusals_under_dp_only(tmp_path, monkeypatch, policy, num_delays):
+@pytest.mark.parametrize(
+    ("policy", "message_type", "num_delays"), [(DP_SGD, STEP, 1), (DP_SGD, SEND, 1), ("", STEP, 0)]
+)
+def test_worker_delays_even_refusals_under_dp_only(
+    tmp_path, monkeypatch, policy, message_type, num_delays
+):
     client = deploy_reviews(tmp_path / "d", policy)
     configure(client, min_reply_seconds=100)
     run, _ = offer(client, PUBLIC)
     delays, replies = [], []
-    message = InlineGrid(None, 1, {}).create_message(request_content({}), "train.step", 1, "")
+    message = InlineGrid(None, 1, {}).create_message(request_content({}), message_type, 1, "")
     requests = [(message, 1, {"run-folder": run})]
 
     def receive():
@@ -122,6 +130,55 @@ def test_worker_delays_even_refusals_under_dp_only(tmp_path, monkeypatch, policy
     handle_requests(SimpleNamespace(recv=receive, send=replies.append), str(client / "state"))
     assert read_refusal(replies[0].content)
     assert delays == [pytest.approx(100, abs=20)] * num_delays
+
+
+@pytest.fixture(scope="module")
+def opened():
+    """The files that Python opens. An audit hook cannot be removed, so it is only switched off."""
+    files, is_active = [], [True]
+    sys.addaudithook(lambda event, args: is_active and event == "open" and files.append(args[0]))
+    yield files
+    is_active.clear()
+
+
+@pytest.mark.parametrize(
+    "is_secure", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["plain", "masked"]
+)
+def test_replies_without_a_delay_open_no_private_file(is_secure, opened, tmp_path, monkeypatch):
+    allowed = "allow = ['defaults', 'votes', 'validation', 'student_evaluation']"
+    root = hospitals.deploy(tmp_path, f"epsilon = 20\n{allowed}\n")
+    for name in hospitals.NAMES:
+        configure(root / "clients" / name, min_reply_seconds=100)
+    masks = f"privacy.secure_aggregation={str(is_secure).lower()}"
+    job = submit(root, "privacy.epsilon=4", "algorithm.rounds=2", "student.epochs=1", masks)
+    app, delays, prompt, delayed = jobs.app, [], {}, {}
+
+    def serve(message, context):
+        state = Path(context.node_config["data-dir"])
+        delays.clear()
+        opened.clear()
+        with coarse_reply_time(state, context.run_config["run-folder"], message):
+            reply = app(message, context)
+        fields = message.content.config_records[REQUEST]
+        request = fields.get("input", message.metadata.message_type)
+        files = (Path(file) for file in opened if isinstance(file, str | Path))
+        own = {f.relative_to(state.parent) for f in files if f.is_relative_to(state.parent)}
+        private = {f.name for f in own if is_private(f)}
+        (delayed if delays else prompt).setdefault(request, set()).update(private)
+        return reply
+
+    def is_private(file):
+        in_private_dir = not {"cache", "teachers"}.isdisjoint(file.parts)
+        return in_private_dir or file.stem in ("private", "train", "test", "student")
+
+    monkeypatch.setattr(jobs, "app", serve)
+    monkeypatch.setattr(reply_times, "time", SimpleNamespace(monotonic=float, sleep=delays.append))
+    assert jobs.run_job(root, job).done
+    assert {"model", "columns"} <= prompt.keys()
+    assert ("query.secagg_unmask" in prompt) == is_secure
+    assert not any(prompt.values())
+    assert prompt.keys().isdisjoint(delayed)
+    assert "private.jsonl" in delayed[STEP] and "test.jsonl" in delayed["final_student"]
 
 
 @pytest.mark.parametrize(
