@@ -5,6 +5,7 @@ probabilities, with dropout off and long texts truncated, however the user passe
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -69,12 +70,17 @@ class TextClassifier:
             if features.ndim == 2:
                 return features
             # A decoder applies the layer to every token. Take the one that it read the logits from.
-            errors = (layer.forward(features) - logits[:, None]).abs().sum(dim=2)
+            errors = (layer.forward(features).cpu() - logits[:, None].cpu()).abs().sum(dim=2)
             return features[torch.arange(len(features)), errors.argmin(dim=1)]
 
         with capture_inputs(layer) as captured:
             embeddings = self._run(texts, layer.in_features, read)
-        return embeddings.numpy(), layer.weight.detach().cpu().double().numpy()
+        with ExitStack() as stack:
+            if layer.weight.is_meta:  # `device_map` has offloaded it, which needs Accelerate.
+                from accelerate.utils import align_module_device  # noqa: PLC0415  # optional
+
+                stack.enter_context(align_module_device(layer, torch.device("cpu")))
+            return embeddings.numpy(), layer.weight.detach().cpu().double().numpy()
 
     def _run(self, texts: Sequence[Any], dim: int, read: Callable[[Tensor], Tensor]) -> Tensor:
         """Return what ``read`` makes of each batch's logits, with shape (num_samples, dim)."""

@@ -70,6 +70,16 @@ def test_embeddings_are_the_pooled_outputs_without_dropout(model):
     np.testing.assert_allclose(head, model.classifier.weight.detach())
 
 
+def test_an_offloaded_head_gives_its_weights_and_stays_offloaded(model):
+    expected = FrozenTeacher(name="model").embed(TEXTS)
+    places = {"bert": "cpu", "dropout": "cpu", "classifier": "disk"}
+    split = type(model).from_pretrained("model", device_map=places, offload_folder="offloaded")
+    actual = TextClassifier(split, AutoTokenizer.from_pretrained("model"), 16).embed(TEXTS)
+    for part, expected_part in zip(actual, expected, strict=True):
+        np.testing.assert_allclose(part, expected_part, atol=1e-5)
+    assert split.classifier.weight.is_meta
+
+
 @pytest.mark.parametrize("has_adapter", [False, True])
 def test_a_decoder_is_embedded_at_the_token_that_it_classifies(model, has_adapter):
     tokenizer = AutoTokenizer.from_pretrained("model")
