@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import resource
 from collections.abc import Iterator
 from contextlib import suppress
@@ -37,12 +38,25 @@ def memory_limit() -> int:
 
 
 def granted_cores(*, only_physical: bool = False) -> int:
-    """Return the number of cores that the CPU affinity and all cgroup quotas allow, rounded up."""
+    """Return the number of cores that the CPU affinity, all cgroup quotas and Slurm allow."""
     import joblib  # noqa: PLC0415  # slow to import
 
     # joblib only reads the root's quota. That covers a container, but not a unit of systemd.
     cores: int = joblib.cpu_count(only_physical_cores=only_physical)
-    return min([cores, *map(math.ceil, cgroup_cpu_quotas())])
+    # Not every Slurm binds a job to its cores.
+    allocated = _read_count("SLURM_CPUS_PER_TASK") or _read_count("SLURM_CPUS_ON_NODE") or cores
+    return min([cores, allocated, *map(math.ceil, cgroup_cpu_quotas())])
+
+
+def thread_limit() -> int | None:
+    """Return ``OMP_NUM_THREADS``, with which users and schedulers limit a program's cores."""
+    return _read_count("OMP_NUM_THREADS")
+
+
+def _read_count(variable: str) -> int | None:
+    """Return the positive number that a variable starts with. OpenMP's can be a list."""
+    count = re.match(r"[1-9]\d*", os.environ.get(variable, ""))
+    return int(count[0]) if count else None
 
 
 def cgroup_memory_limits(root: Path = Path("/")) -> Iterator[int]:

@@ -15,7 +15,7 @@ import pytest
 
 from fedkd._utils.files import read_json
 from fedkd.app.engines import ray_cluster
-from fedkd.app.engines.placement import detect_resources
+from fedkd.app.engines.machine import detect_resources
 from fedkd.app.run.runner import open_engine, run_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.errors import EngineError

@@ -4,6 +4,9 @@ Each core has one *lane*, a pool with a single worker. A client stays with its l
 keeps its caches. Work that is needed only later, such as a baseline, runs in a further pool of low
 priority, so the operating system gives it the time in which the server works alone.
 
+If the models compute on GPUs, each GPU has one lane instead, whose worker sees only that GPU. There
+is then no further pool, since a GPU's memory knows no priorities.
+
 Whatever cannot be sent to a worker runs in the driver, and so does everything until the fork server
 has finished its imports. Tasks are seeded, so their results are the same wherever they run.
 """
@@ -16,16 +19,19 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, islice, starmap
 from pathlib import Path
 from typing import Any
 
+from fedkd._utils.compute_settings import NUM_WORKERS
+from fedkd._utils.gpus import release_gpu, select_gpu
 from fedkd._utils.host_process import own_process
 from fedkd._utils.locks import POLL_SECONDS
 from fedkd._utils.plugins import plugin_hash
 from fedkd._utils.progress import SLOW_SECONDS, log_status
 from fedkd._utils.user_code import Function, registered_functions, short_name
-from fedkd.app.engines.local_cores import warn_of_one_core
+from fedkd.app.engines.local_cores import Lanes, warn_of_one_core
 from fedkd.app.engines.local_worker import Report, WorkerRequest
 from fedkd.app.engines.own_modules import OwnModules, dump_by_value, find_own_modules
 from fedkd.app.engines.turns import TurnTakingEngine
@@ -58,47 +64,48 @@ class Pools:
     """The workers of one command, which start when they get their first task.
 
     Attributes:
-        num_lanes: The number of cores to use.
-        is_requested: Whether the user has set that number. Tasks then wait for the fork server,
-            and one that runs in the driver after all says why.
+        is_requested: Whether the user has set the number of lanes. Tasks then wait for the fork
+            server, and one that runs in the driver after all says why.
         server: The fork server, or None if it has failed.
-        by_lane: The pool of each lane.
-        lanes: The lane of each client.
+        by_lane: The pool of each lane, by its index and that of any GPU.
+        clients: The position of each client, in the order of their first tasks.
         pending: The tasks of each lane that were unfinished when it got its last one.
         has_warned: Whether a task has said why it runs in the driver.
     """
 
-    num_lanes: int
     is_requested: bool
     server: ForkServer | None = None
-    by_lane: dict[int, WorkerPool] = field(default_factory=dict)
-    lanes: dict[Hashable, int] = field(default_factory=dict)
+    by_lane: dict[tuple[int, int | None], WorkerPool] = field(default_factory=dict)
+    clients: dict[Hashable, int] = field(default_factory=dict)
     pending: dict[int, list[Future[bytes]]] = field(default_factory=dict)
     has_warned: bool = False
 
-    def is_ready(self) -> bool:
-        """Return whether workers can start."""
+    def is_ready(self, lanes: Lanes) -> bool:
+        """Return whether workers can start. Tasks for a GPU are long enough to wait for that."""
+        timeout = None if self.is_requested or lanes.gpus else 0
         try:
-            return bool(self.server and self.server.is_ready(None if self.is_requested else 0))
+            return bool(self.server and self.server.is_ready(timeout))
         except OSError as error:
             self.server = None
             self.explain(f"no worker starts ({error})")
             return False
 
-    def choose_lane(self, affinity: Hashable) -> int:
+    def choose_lane(self, affinity: Hashable, lanes: Lanes) -> int:
         """Return a client's lane, or for None the one with the fewest unfinished tasks."""
         if affinity is not None:
-            return self.lanes.setdefault(affinity, len(self.lanes) % self.num_lanes)
+            return self.clients.setdefault(affinity, len(self.clients)) % lanes.count
         load = Counter({lane: sum(not f.done() for f in own) for lane, own in self.pending.items()})
-        return min(range(self.num_lanes), key=load.__getitem__)
+        return min(range(lanes.count), key=load.__getitem__)
 
-    def submit(self, lane: int, request: WorkerRequest) -> WorkerCall:
-        """Send a task to a lane."""
+    def submit(self, lane: int, lanes: Lanes, request: WorkerRequest) -> WorkerCall:
+        """Send a task to one of the lanes."""
         assert self.server is not None
-        if lane not in self.by_lane:
-            size, niceness = (self.num_lanes, SPARE_NICENESS) if lane == _SPARE else (1, 0)
-            self.by_lane[lane] = WorkerPool(self.server, size, niceness)
-        call = self.by_lane[lane].submit(pickle.dumps(request))
+        gpu = lanes.gpus[lane] if lanes.gpus else None
+        if (lane, gpu) not in self.by_lane:
+            size, niceness = (lanes.count, SPARE_NICENESS) if lane == _SPARE else (1, 0)
+            variables = {} if gpu is None else select_gpu(gpu)
+            self.by_lane[lane, gpu] = WorkerPool(self.server, size, niceness, variables)
+        call = self.by_lane[lane, gpu].submit(pickle.dumps(request))
         self.pending[lane] = [*(f for f in self.pending.get(lane, ()) if not f.done()), call.reply]
         return call
 
@@ -115,20 +122,20 @@ class LocalEngine(TurnTakingEngine):
 
     Attributes:
         pools: The workers.
+        lanes: Those that this part of a command uses, such as one trial of a sweep.
         plugins: The files that workers must import.
         functions: The registered functions that the scenario may name.
         own_modules: The user's modules, if the scenario runs any code of theirs.
-        uses_workers: If false, this part of a command runs in the driver, such as one trial.
         overlaps: Whether seeds, rows and folds may overlap.
         sources: Return this run's tasks that can start before their results are needed.
         ahead: Those that have started, by their output.
     """
 
     pools: Pools
+    lanes: Lanes
     plugins: tuple[str, ...] = ()
     functions: dict[str, Function] = field(default_factory=dict)
     own_modules: OwnModules = field(default_factory=dict)
-    uses_workers: bool = True
     overlaps: bool = True
     sources: list[TaskSource] = field(default_factory=list)
     ahead: dict[Path | None, _Sent] = field(default_factory=dict)
@@ -145,10 +152,12 @@ class LocalEngine(TurnTakingEngine):
             for task in chain(first, remaining):
                 call = self.ahead.pop(task.output, None)
                 if call is None and not is_alone and self._can_send:
-                    call = self._send(task, self.pools.choose_lane(task.affinity))
-                started.append(call or task)
+                    call = self._send(task, self.pools.choose_lane(task.affinity, self.lanes))
+                # A task's threads must not depend on whether a worker was ready for it.
+                has_all_cores = is_alone and task.output is None
+                started.append(call or (task if has_all_cores else self._as_in_worker(task)))
                 # Without workers, the next task is created later, and may find them ready.
-                while len(started) > (TASKS_PER_LANE * self.pools.num_lanes if call else 0):
+                while len(started) > (TASKS_PER_LANE * self.lanes.count if call else 0):
                     yield self._finish(started.popleft())
             while started:
                 yield self._finish(started.popleft())
@@ -170,7 +179,7 @@ class LocalEngine(TurnTakingEngine):
     ) -> Iterator[Result]:
         """Overlap calls that submit tasks, and yield their results in order."""
         calls = list(calls)
-        if self.uses_workers and self.overlaps and min(len(calls), self.max_runs) > 1:
+        if self.lanes.count > 1 and self.overlaps and min(len(calls), self.max_runs) > 1:
             return super().coordinate(function, calls)
         return starmap(function, calls)
 
@@ -190,9 +199,15 @@ class LocalEngine(TurnTakingEngine):
 
     @property
     def _can_send(self) -> bool:
-        return self.uses_workers and self.pools.is_ready()
+        return self.lanes.count > 1 and self.pools.is_ready(self.lanes)
+
+    def _as_in_worker[Result](self, task: Task[Result]) -> Task[Result]:
+        """Return the task for the driver to run, with a worker's share of the cores."""
+        return replace(task, function=partial(_share_cores, self.lanes.count, task.function))
 
     def _start_ahead(self) -> None:
+        if self.lanes.gpus:
+            return
         for task in chain.from_iterable(source() for source in self.sources if self._can_send):
             if call := self._send(task, _SPARE):
                 self.ahead[task.output] = call
@@ -206,8 +221,13 @@ class LocalEngine(TurnTakingEngine):
             return None
         plugins = {file: plugin_hash(file) for file in self.plugins}
         level = logging.getLogger("fedkd").getEffectiveLevel()
-        request = WorkerRequest(payload, plugins, self.own_modules, Path.cwd(), level)
-        return _Sent(task, self.pools.submit(lane, request))
+        has_gpu = bool(self.lanes.gpus)
+        if has_gpu:
+            release_gpu()  # The driver computes on the first lane's GPU.
+        request = WorkerRequest(
+            payload, plugins, self.own_modules, Path.cwd(), level, self.lanes.count, has_gpu
+        )
+        return _Sent(task, self.pools.submit(lane, self.lanes, request))
 
     def _finish[Result](self, started: _Sent | Task[Result]) -> Result:
         """Return a worker's result, or run a task that no worker can."""
@@ -217,7 +237,8 @@ class LocalEngine(TurnTakingEngine):
         report = self._await_report(started)
         if report.obstacle:
             self.pools.explain(f"a worker cannot run a task: {report.obstacle}")
-        result: Result = self._finish(started.task) if report.obstacle else report.deliver()
+            return self._finish(self._as_in_worker(started.task))
+        result: Result = report.deliver()
         return result
 
     def _await_report(self, sent: _Sent) -> Report:
@@ -242,6 +263,11 @@ class LocalEngine(TurnTakingEngine):
         return report
 
 
+def _share_cores[Result](count: int, function: Callable[..., Result], *arguments: Any) -> Result:
+    with NUM_WORKERS.set(count):
+        return function(*arguments)
+
+
 def _functions_to_send(modules: OwnModules) -> dict[str, Function]:
     """Return the registered functions, except those of earlier calls that cannot be pickled.
 
@@ -258,7 +284,7 @@ def _functions_to_send(modules: OwnModules) -> dict[str, Function]:
 
 @contextmanager
 def open_local(
-    num_lanes: int,
+    lanes: Lanes,
     plugins: tuple[str, ...],
     *,
     has_own_code: bool,
@@ -268,17 +294,17 @@ def open_local(
     """Run the tasks of a block on this machine's cores. Nested blocks share the workers.
 
     Args:
-        num_lanes: The number of cores to use. With 1, all tasks run in this process.
+        lanes: The cores or GPUs to use. With one lane, all tasks run in this process.
         plugins: The plugin files that workers must import.
         has_own_code: Whether workers also need the user's modules and registered functions.
         is_requested: Whether the user has set the number of cores.
         overlaps: Whether seeds, rows and folds may overlap.
     """
     outer = ENGINE.get()
-    if not (isinstance(outer, LocalEngine) or (outer is None and num_lanes > 1)):
+    if not (isinstance(outer, LocalEngine) or (outer is None and lanes.count > 1)):
         yield
         return
-    modules = find_own_modules() if has_own_code and num_lanes > 1 else {}
+    modules = find_own_modules() if has_own_code and lanes.count > 1 else {}
     functions = _functions_to_send(modules) if modules else {}
     if outer is not None:
         inner = replace(
@@ -286,7 +312,7 @@ def open_local(
             plugins=plugins,
             functions=functions,
             own_modules=modules,
-            uses_workers=num_lanes > 1,
+            lanes=lanes,
             overlaps=overlaps,
             sources=[],
             ahead={},
@@ -294,9 +320,10 @@ def open_local(
         with use_engine(inner):
             yield
         return
-    pools = Pools(num_lanes, is_requested)
+    pools = Pools(is_requested)
+    max_runs = RUNS_PER_LANE * lanes.count
     engine = LocalEngine(
-        pools, plugins, functions, modules, overlaps=overlaps, max_runs=RUNS_PER_LANE * num_lanes
+        pools, lanes, plugins, functions, modules, overlaps=overlaps, max_runs=max_runs
     )
     with own_process():
         try:

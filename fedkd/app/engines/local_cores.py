@@ -1,44 +1,69 @@
-"""How many of this machine's cores an inline run uses."""
+"""How many of this machine's cores and GPUs an inline run uses."""
 
 import multiprocessing
 import os
 import re
+from typing import NamedTuple
 
 import psutil
 
 from fedkd._utils.logs import warn_all
+from fedkd._utils.resource_limits import thread_limit
 from fedkd._utils.session import current_session
-from fedkd.app.scenario.config import AnyScenario, TopicScenario
+from fedkd.app.engines.machine import MachineResources, has_model, scenario_models, uses_device
+from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.own_code import runs_own_code
 from fedkd.errors import Notice, ScenarioError
-from fedkd.models import MODELS
-from fedkd.models.spec import ModelSpec, teacher_tables
-from fedkd.topics.config import encoder_names
 
 JOBS_VARIABLE = "FEDKD_N_JOBS"
 # A core has two workers. Each shares the libraries with the others, but has its own data.
 LANE_BYTES = 500e6
+GPU_LANE_BYTES = 4e9  # CUDA's libraries, and the models that rest on the CPU
 MAX_LANES_PER_CORE = 4  # More would only fill the memory.
 MAX_DEFAULT_LANES = 16  # Beyond that, the driver cannot keep up with the replies.
 
 
-def count_lanes(scenario: AnyScenario, cores: int, memory: float) -> int:
-    """Resolve ``run.n_jobs``. A result of 1 means that everything runs in the driver.
+class Lanes(NamedTuple):
+    """The tasks that run at once.
 
-    Args:
-        scenario: A scenario with the backend "inline".
-        cores: The cores that this process may use.
-        memory: The bytes that it may use.
+    Attributes:
+        count: Their number. With 1, everything runs in the driver.
+        gpus: The index of each one's GPU, or nothing if they compute on the CPU.
     """
+
+    count: int
+    gpus: tuple[int, ...] = ()
+
+
+def plan_lanes(scenario: AnyScenario, machine: MachineResources) -> Lanes:
+    """Resolve ``run.n_jobs`` for the backend "inline". No two lanes share a GPU."""
     n_jobs = requested_jobs(scenario.run.n_jobs)
+    cores = min(machine.cores, thread_limit() or machine.cores)
+    gpus = list(range(len(machine.gpus)))
     if has_teacher_function(scenario):
-        return 1
-    if n_jobs is not None:
-        return min(n_jobs, MAX_LANES_PER_CORE * cores) if n_jobs > 0 else max(cores + 1 + n_jobs, 1)
+        count = 1
+    elif n_jobs is None:
+        # Another type of GPU may only drive the screen, and would round differently.
+        gpus = [index for index in gpus if machine.gpus[index] == machine.gpus[0]]
+        count = _default_lanes(scenario, cores, machine)
+    elif n_jobs > 0:
+        count = min(n_jobs, MAX_LANES_PER_CORE * machine.cores)
+    else:
+        count = max(cores + 1 + n_jobs, 1)
+    if gpus and any(model.settings.get("device_map") for model in scenario_models(scenario)):
+        return Lanes(1, tuple(range(len(machine.gpus))))  # That model is split over all of them.
+    return Lanes(min(count, len(gpus) or count), tuple(gpus[:count]))
+
+
+def _default_lanes(scenario: AnyScenario, cores: int, machine: MachineResources) -> int:
     is_in_users_pool = multiprocessing.parent_process() is not None
-    if is_in_users_pool or runs_own_code(scenario) or not _has_small_models(scenario):
+    # On the CPU, a deep model uses all cores by itself. A frozen one may also be very large.
+    is_large = uses_device(scenario) or has_model(scenario, "frozen")
+    if is_in_users_pool or runs_own_code(scenario) or (is_large and not machine.gpus):
         return 1
-    free, lane_bytes = _free_memory(memory)
+    free, lane_bytes = _free_memory(machine.memory)
+    if machine.gpus:
+        lane_bytes = max(lane_bytes, GPU_LANE_BYTES)
     return max(min(cores, MAX_DEFAULT_LANES, int(free / lane_bytes)), 1)
 
 
@@ -55,8 +80,7 @@ def requested_jobs(n_jobs: int | None) -> int | None:
 
 def has_teacher_function(scenario: AnyScenario) -> bool:
     """Return whether a run stays in the driver, where the user sees such a function's effects."""
-    is_named = any(model.settings.get("model") == "callable" for model in _models(scenario))
-    return is_named or bool(current_session().functions)
+    return has_model(scenario, "callable") or bool(current_session().functions)
 
 
 def warn_of_one_core(reason: str) -> None:
@@ -72,20 +96,3 @@ def _free_memory(limit: float) -> tuple[float, float]:
     """
     used = psutil.Process().memory_info().rss
     return min(psutil.virtual_memory().available, limit - 2 * used), max(LANE_BYTES, used)
-
-
-def _models(scenario: AnyScenario) -> list[ModelSpec]:
-    if isinstance(scenario, TopicScenario):
-        return []
-    teachers = (teacher_tables(experiment.plan.teacher) for experiment in scenario.experiments)
-    return [scenario.student, *(table for tables in teachers for table in tables.values())]
-
-
-def _has_small_models(scenario: AnyScenario) -> bool:
-    """Return whether all models use one core. Others use all cores or a GPU by themselves."""
-    if isinstance(scenario, TopicScenario):
-        return scenario.plan.algorithm.name == "topic-clusters" and not encoder_names(
-            scenario.topics
-        )
-    kinds = (MODELS.find(str(model.settings.get("model"))) for model in _models(scenario))
-    return all(kind and kind.cpu_only for kind in kinds) and not scenario.student.added_encoder

@@ -19,7 +19,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NoReturn
 
+from fedkd._utils.compute_settings import NUM_WORKERS
 from fedkd._utils.disk import raise_if_disk_full
+from fedkd._utils.gpus import cuda_works, release_gpu
 from fedkd._utils.logs import collect_warnings, warn_all
 from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.progress import disable_progress
@@ -42,6 +44,8 @@ class WorkerRequest:
         own_modules: The user's modules, which come by value. Empty if no code of theirs runs.
         working_dir: The driver's working directory.
         log_level: The least level of fedkd's log records that the driver shows.
+        num_workers: The number of workers that share the machine's cores.
+        has_gpu: Whether this worker has a GPU of its own.
     """
 
     payload: bytes
@@ -49,6 +53,8 @@ class WorkerRequest:
     own_modules: OwnModules
     working_dir: Path
     log_level: int
+    num_workers: int
+    has_gpu: bool
 
 
 @dataclass
@@ -113,8 +119,12 @@ def serve(requests: Connection, replies: Connection) -> None:
     os.nice(niceness)
     with suppress(_Terminated, ConnectionError):
         replies.send(os.getpid())
-        while True:
-            replies.send_bytes(_answer(pickle.loads(messages.get())))
+        is_healthy = True
+        while is_healthy:  # Otherwise, a new worker takes the next task.
+            reply = _answer(pickle.loads(messages.get()))
+            is_healthy = release_gpu()
+            replies.send_bytes(reply)
+            del reply  # It may be as large as a model.
     gc.unfreeze()  # The preloaded objects may refer to the user's by now.
 
 
@@ -144,7 +154,9 @@ def _execute(request: WorkerRequest) -> Report:
     for file in load_plugins(request.plugins):
         if plugin_hash(file) != request.plugins[file]:
             raise NeedsDriver(f"the plugin {file} has been edited since Python imported it")
-    with disable_progress(), open_session() as session:
+    if request.has_gpu:
+        cuda_works()  # A task's seed only reaches a CUDA that has started.
+    with disable_progress(), open_session() as session, NUM_WORKERS.set(request.num_workers):
         functions, task = load_by_value(request.payload, request.own_modules)
         for name, function in functions.items():
             register(function, name)

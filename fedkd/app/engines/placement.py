@@ -5,14 +5,13 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedkd._utils.file_hashes import hash_directory
-from fedkd._utils.resource_limits import granted_cores, memory_limit
 from fedkd.algorithms import job_schedule
-from fedkd.app.engines.local_cores import count_lanes
+from fedkd.app.engines.local_cores import plan_lanes
+from fedkd.app.engines.machine import MachineResources, detect_resources
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.app.scenario.generators import frozen_encoder
@@ -32,20 +31,6 @@ if TYPE_CHECKING:
     from flwr.app import Message
 
 _RAY_UNITS = {"CPU": ("num_cpus", 1.0), "GPU": ("num_gpus", 1.0), "memory": ("memory_gb", 1e9)}
-_GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
-
-
-@dataclass(frozen=True)
-class MachineResources:
-    """A machine's number of CPU cores, GPU names and memory in bytes."""
-
-    cores: int
-    gpus: tuple[str, ...]
-    memory: float
-
-    def as_node(self) -> dict[str, float]:
-        """Return the amounts under Ray's names."""
-        return {"CPU": self.cores, "GPU": len(self.gpus), "memory": self.memory}
 
 
 class Demand(NamedTuple):
@@ -54,16 +39,6 @@ class Demand(NamedTuple):
     key: str
     value: float
     amount: float
-
-
-def detect_resources() -> MachineResources:
-    """Detect the resources available to this process, respecting a container's limits."""
-    gpus: tuple[str, ...] = ()
-    if any(Path(file).exists() for file in _GPU_DRIVERS):
-        import torch  # noqa: PLC0415
-
-        gpus = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
-    return MachineResources(cores=granted_cores(), gpus=gpus, memory=memory_limit())
 
 
 def needs_gpu(model: Mapping[str, Any]) -> bool:
@@ -277,7 +252,6 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
         EngineError: If the address of the Ray cluster is malformed.
     """
     run = scenario.run
-    machine = machine or detect_resources()
     for kind in run.resources.models:
         kinds = [*MODELS.names(), TOPIC_MODEL["model"]]
         if kind not in kinds:
@@ -289,20 +263,23 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
             )
     if run.is_deployed:
         return "one machine per client"
-    gpus = () if run.device == "cpu" else machine.gpus
-    hardware = ", ".join(
-        [f"{machine.cores} CPU cores", *(f"{n} × {g}" for g, n in Counter(gpus).items())]
-    )
     if run.backend == "inline":
-        num_lanes = count_lanes(scenario, machine.cores, machine.memory)
-        clients = "one client" if num_lanes == 1 else f"{num_lanes} clients"
-        return f"{clients} at a time, with {hardware}"
+        machine = machine or detect_resources(scenario)
+        lanes = plan_lanes(scenario, machine)
+        clients = "one client" if lanes.count == 1 else f"{lanes.count} clients"
+        gpus = [machine.gpus[index] for index in lanes.gpus]
+        return f"{clients} at a time, with {_describe_hardware(machine.cores, gpus)}"
     if "ray" in sys.modules and sys.modules["ray"].is_initialized():
         return "as many models as fit on the connected cluster"
     if address := cluster_address(run.resources.address):
         return f"as many models as fit on the cluster at {address}"
+    machine = machine or detect_resources(scenario)
     _check_fits(scenario, machine)
-    return f"as many models as fit on {hardware}"
+    return f"as many models as fit on {_describe_hardware(machine.cores, machine.gpus)}"
+
+
+def _describe_hardware(cores: int, gpus: Iterable[str]) -> str:
+    return ", ".join([f"{cores} CPU cores", *(f"{n} × {g}" for g, n in Counter(gpus).items())])
 
 
 def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:

@@ -9,7 +9,7 @@ import os
 import pickle
 import time
 import uuid
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -20,6 +20,7 @@ import ray
 from ray import exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from fedkd._utils.gpus import gpu_names
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.host_process import own_process
 from fedkd._utils.json_lines import append_jsonl
@@ -33,7 +34,7 @@ from fedkd.app.engines.placement import (
     ray_request,
     relative_cost,
 )
-from fedkd.app.engines.ray_cluster import connect, live_nodes
+from fedkd.app.engines.ray_cluster import connect, has_cuda, live_nodes
 from fedkd.app.engines.ray_embedding import EmbeddingRelay
 from fedkd.app.engines.ray_gpus import MAX_RETRIES, Call, GpuPool, Reservation
 from fedkd.app.engines.turns import TurnTakingEngine
@@ -65,6 +66,7 @@ class RayEngine(TurnTakingEngine):
     config: ExecutionConfig
     plugins: tuple[str, ...]
     driver: ray_worker.DriverInfo
+    is_private: bool
     has_gpus: bool
     pool: GpuPool
     relay: EmbeddingRelay
@@ -251,11 +253,27 @@ class RayEngine(TurnTakingEngine):
 
 
 @contextmanager
-def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator[None]:
-    """Run the tasks of the enclosed block on Ray. Nested blocks share one connection."""
+def open_ray(
+    config: ExecutionConfig,
+    plugins: tuple[str, ...] = (),
+    find_gpus: Callable[[], Sequence[str]] = gpu_names,
+) -> Iterator[None]:
+    """Run the tasks of the enclosed block on Ray. Nested blocks share one connection.
+
+    Args:
+        config: The scenario's ``[run]`` table.
+        plugins: The plugin files that workers must import.
+        find_gpus: Returns this machine's GPUs that the tasks can use. A private instance asks it,
+            since Ray also counts those that PyTorch cannot use, for which tasks would queue.
+    """
+
+    def has_gpus(*, is_private: bool) -> bool:
+        return any(map(has_cuda, live_nodes().values())) and (not is_private or bool(find_gpus()))
+
     outer = ENGINE.get()
     if isinstance(outer, RayEngine):
-        with use_engine(replace(outer, config=config, plugins=plugins)):
+        inner_has_gpus = has_gpus(is_private=True) if outer.is_private else outer.has_gpus
+        with use_engine(replace(outer, config=config, plugins=plugins, has_gpus=inner_has_gpus)):
             yield
         return
     if _JOB_DIR in Path(config.output_dir).resolve().parts:
@@ -264,14 +282,16 @@ def open_ray(config: ExecutionConfig, plugins: tuple[str, ...] = ()) -> Iterator
             "`run.output_dir` to an absolute path to keep them."
         )
     # The threads inherit the process. One that took it alone could block the others between turns.
-    with own_process(), connect(config.resources.address):
+    with own_process(), connect(config.resources.address) as is_private:
         node = ray.get_runtime_context().get_node_id()
         session = uuid.uuid4().hex
         service = _on_node(DriverService, node, max_concurrency=64).remote()
         driver = ray_worker.DriverInfo(session, node, service, code_hash(), Path.cwd(), Path.home())
-        has_gpus = any("GPU" in resources for resources in live_nodes().values())
         pool = GpuPool()
-        engine = RayEngine(config, plugins, driver, has_gpus, pool, EmbeddingRelay(service, pool))
+        relay = EmbeddingRelay(service, pool)
+        engine = RayEngine(
+            config, plugins, driver, is_private, has_gpus(is_private=is_private), pool, relay
+        )
         try:
             with engine.activate():
                 yield

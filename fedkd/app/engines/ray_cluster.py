@@ -1,6 +1,7 @@
 """Start a private Ray instance or connect to an existing cluster, and clean up afterward."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -8,7 +9,7 @@ import sys
 import tempfile
 import threading
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, chdir, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -27,17 +28,21 @@ from fedkd.errors import EngineError
 CONNECT_TIMEOUT = 30.0
 EXIT_TIMEOUT = 5.0
 _MAX_TEMP_DIR_LENGTH = 32  # Unix socket paths are limited to 107 bytes, and Ray adds many.
+_APPLE_CHIP = re.compile(r"accelerator_type:M\d(-\w+)?")  # such as M3-Pro, but not NVIDIA's M60
 
 
 @contextmanager
-def connect(configured: str | None) -> Iterator[None]:
+def connect(configured: str | None) -> Iterator[bool]:
     """Use the caller's Ray connection, the configured cluster, ``RAY_ADDRESS`` or a local Ray.
+
+    Yields:
+        Whether it has started a private instance on this machine.
 
     Raises:
         EngineError: If the cluster is unreachable, or no private instance can be started.
     """
     if ray.is_initialized():
-        yield
+        yield False
         return
     address = cluster_address(configured)
     parent = None if len(tempfile.gettempdir()) <= _MAX_TEMP_DIR_LENGTH else "/tmp"
@@ -68,7 +73,7 @@ def connect(configured: str | None) -> Iterator[None]:
                     raise _start_error(error) from error
                 problem = f"Ray cannot connect to it ({error})"
                 raise address_error(configured, problem, "not_ray") from error
-        yield
+        yield address is None
 
 
 def _start_error(cause: Exception) -> EngineError:
@@ -105,6 +110,11 @@ def _worker_import_path() -> str:
 def live_nodes() -> dict[str, dict[str, float]]:
     """Return the total resources of each live node, by its ID."""
     return {n["NodeID"]: n["Resources"] for n in ray.nodes() if n["Alive"]}  # type: ignore[no-untyped-call]  # untyped in Ray
+
+
+def has_cuda(node: Mapping[str, float]) -> bool:
+    """Tell whether a node has GPUs to reserve. Ray also lists Apple's, which all tasks share."""
+    return "GPU" in node and not any(map(_APPLE_CHIP.fullmatch, node))
 
 
 def _check_reachable(address: str, configured: str | None) -> None:

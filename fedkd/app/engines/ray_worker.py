@@ -7,7 +7,6 @@ import pickle
 import platform
 import secrets
 import shutil
-import sys
 import tempfile
 import time
 import uuid
@@ -28,6 +27,7 @@ from fedkd._utils.disk import (
     raise_if_disk_full,
 )
 from fedkd._utils.garbage_collection import tune_gc
+from fedkd._utils.gpus import release_gpu
 from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
 from fedkd._utils.locks import file_lock
 from fedkd._utils.mapped_files import reduce_mapped
@@ -132,23 +132,7 @@ class GpuWorker:
         """Call :func:`execute`, and then release the task's GPU memory."""
         ACTIVITY.ran_out_of_memory = False
         outcome = execute(*arguments)
-        return outcome._replace(is_healthy=_release_gpu() and not ACTIVITY.ran_out_of_memory)
-
-
-def _release_gpu() -> bool:
-    """Free unused memory for other slots of the GPU, and tell whether CUDA still works.
-
-    This collects no garbage, which takes longer than a small task. Models have left the GPU by now,
-    and a worker that runs out of memory is replaced.
-    """
-    torch = sys.modules.get("torch")
-    if torch is not None and torch.cuda.is_initialized():
-        try:
-            torch.cuda.synchronize()
-            torch.cuda.empty_cache()
-        except RuntimeError:  # After a failed kernel, every CUDA call of the process fails.
-            return False
-    return True
+        return outcome._replace(is_healthy=release_gpu() and not ACTIVITY.ran_out_of_memory)
 
 
 def execute(task_id: str, driver: DriverInfo, plugins: tuple[str, ...], payload: bytes) -> Outcome:

@@ -109,7 +109,7 @@ class TurnTakingEngine(Engine):
     def _yield_turn(self) -> Iterator[None]:
         """Let other threads run during a block that only waits."""
         restore_thread_limits = save_thread_limits()
-        # This covers CUDA from the first turn on, since `plan_placement` has initialized it.
+        # This covers CUDA if a model uses it, since `detect_resources` has then started it.
         with own_random_state():
             self.turn.release()
             try:

@@ -154,11 +154,20 @@ class WorkerCall:
 
 
 class WorkerPool:
-    """Up to ``size`` workers, which start when they are needed and take requests in order."""
+    """Up to ``size`` workers, which start when they are needed and take requests in order.
 
-    def __init__(self, server: ForkServer, size: int, niceness: int) -> None:
+    Args:
+        server: Starts the workers.
+        size: Their maximum number.
+        niceness: How much less priority they have than the driver.
+        variables: Environment variables that replace the driver's.
+    """
+
+    def __init__(
+        self, server: ForkServer, size: int, niceness: int, variables: Mapping[str, str]
+    ) -> None:
         self._server = server
-        self._settings = (dict(os.environ), niceness)
+        self._settings = ({**os.environ, **variables}, niceness)
         self._threads = ThreadPoolExecutor(size, "fedkd-worker")
         self._workers: dict[int, LocalWorker] = {}  # by the ID of the thread that talks to each
         self._is_closed = False

@@ -23,11 +23,13 @@ import fedkd
 from fedkd._utils.logs import warn_all
 from fedkd._utils.processes import is_alive
 from fedkd.app.engines.local import SPARE_NICENESS, open_local
-from fedkd.app.engines.local_cores import count_lanes
+from fedkd.app.engines.local_cores import Lanes, plan_lanes
+from fedkd.app.engines.machine import MachineResources, detect_resources
 from fedkd.app.engines.workers import WorkerPool, fork_server, stop_fork_server
 from fedkd.app.run.runner import start_workers
-from fedkd.errors import DataError, EngineError, FedkdWarning, Notice, ScenarioError
+from fedkd.errors import DataError, EngineError, FedkdWarning, ModelError, Notice, ScenarioError
 from fedkd.federation.tasks import Task, coordinate, run_ahead, run_tasks
+from fedkd.models.hardware import explain_out_of_memory, num_threads
 from tests.end_to_end.small import MIXED_TEACHERS, small
 from tests.errors import raises
 
@@ -40,7 +42,7 @@ def _stop_the_server():
 
 @pytest.fixture
 def engine():
-    with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+    with open_local(Lanes(2), (), has_own_code=False, is_requested=True, overlaps=True):
         yield
 
 
@@ -198,20 +200,20 @@ def test_interruption_stops_threads_whose_tasks_run_in_the_driver(engine):
 
 @pytest.mark.slow
 def test_run_outlives_its_fork_server_and_the_next_run_starts_another():
-    with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+    with open_local(Lanes(2), (), has_own_code=False, is_requested=True, overlaps=True):
         worker = in_worker(os.getpid)
         stop_fork_server()
         with pytest.warns(FedkdWarning) as caught:
             pids = list(run_tasks(Task(os.getpid, (), affinity=lane) for lane in (0, 1)))
     assert (pids, reasons(caught)) == ([worker, os.getpid()], ["one_core"])
-    with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+    with open_local(Lanes(2), (), has_own_code=False, is_requested=True, overlaps=True):
         assert in_worker(os.getppid) == fork_server().process.pid
 
 
 @pytest.mark.slow
 def test_threads_share_one_fork_server():
     def parent_of_worker(_):
-        with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+        with open_local(Lanes(2), (), has_own_code=False, is_requested=True, overlaps=True):
             return in_worker(os.getppid)
 
     stop_fork_server()
@@ -262,9 +264,112 @@ def test_coordinated_calls_overlap(engine, tmp_path):
 )
 def test_number_of_cores(changes, n_jobs, memory, expected, *, tmp_path, monkeypatch):
     monkeypatch.delenv("FEDKD_N_JOBS")
+    monkeypatch.delenv("OMP_NUM_THREADS")
     monkeypatch.setattr("fedkd.app.engines.local_cores._free_memory", lambda limit: (limit, 1e9))
     scenario = small(tmp_path, public=True, run={"n_jobs": n_jobs}, **changes)
-    assert count_lanes(scenario, 3, memory) == expected
+    assert plan_lanes(scenario, MachineResources(3, (), memory)) == Lanes(expected)
+
+
+@pytest.mark.parametrize(
+    ("variables", "n_jobs", "expected"),
+    [
+        ({}, None, 16),
+        ({"SLURM_CPUS_PER_TASK": "1"}, None, 1),
+        ({"SLURM_CPUS_PER_TASK": "4", "SLURM_CPUS_ON_NODE": "8"}, -1, 4),
+        ({"SLURM_CPUS_ON_NODE": "8"}, None, 8),
+        ({"OMP_NUM_THREADS": "2"}, None, 2),
+        ({"OMP_NUM_THREADS": "1"}, 8, 8),
+        ({"OMP_NUM_THREADS": "many", "SLURM_CPUS_PER_TASK": "0"}, -1, 64),
+    ],
+)
+def test_scheduler_limits_the_cores(variables, n_jobs, expected, tmp_path, monkeypatch):
+    monkeypatch.setattr("joblib.cpu_count", lambda **_: 64)
+    monkeypatch.setattr("fedkd._utils.resource_limits.cgroup_cpu_quotas", list)
+    monkeypatch.setattr("fedkd.app.engines.local_cores._free_memory", lambda _: (1e12, 1e9))
+    scenario = small(tmp_path, public=True, run={"n_jobs": n_jobs})
+    with patch.dict(os.environ, variables, clear=True):
+        assert plan_lanes(scenario, detect_resources(scenario)).count == expected
+
+
+DEEP = {"student": {"model": "transformer", "num_layers": 1}}
+
+
+@pytest.mark.parametrize(
+    ("changes", "n_jobs", "gpus", "expected"),
+    [
+        (DEEP, None, "AAAA", Lanes(4, (0, 1, 2, 3))),
+        (DEEP, None, "ABA", Lanes(2, (0, 2))),
+        (DEEP, -1, "ABA", Lanes(3, (0, 1, 2))),
+        (DEEP, 2, "AAAA", Lanes(2, (0, 1))),
+        (DEEP, 1, "AAAA", Lanes(1, (0,))),
+        (DEEP, 8, "A", Lanes(1, (0,))),
+        ({"student": {"model": "module", "factory": "own:Net"}}, None, "AA", Lanes(1, (0,))),
+        (
+            {"teacher": {"model": "frozen", "name": "large", "device_map": "auto"}},
+            2,
+            "AA",
+            Lanes(1, (0, 1)),
+        ),
+    ],
+)
+def test_no_two_lanes_share_a_gpu(changes, n_jobs, gpus, expected, *, tmp_path, monkeypatch):
+    monkeypatch.delenv("FEDKD_N_JOBS")
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.setattr("fedkd.app.engines.local_cores._free_memory", lambda limit: (limit, 1e9))
+    scenario = small(tmp_path, public=True, run={"n_jobs": n_jobs}, **changes)
+    assert plan_lanes(scenario, MachineResources(32, tuple(gpus), 1e12)) == expected
+
+
+@pytest.mark.parametrize(("granted", "expected"), [(None, "02"), ("4, 5,7,6", "47")])
+def test_worker_sees_only_its_gpu_and_nothing_starts_ahead(granted, expected, monkeypatch):
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    if granted:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", granted)
+    with (
+        open_local(Lanes(2, (0, 2)), (), has_own_code=False, is_requested=False, overlaps=True),
+        run_ahead(pytest.fail),
+    ):
+        tasks = (Task(os.getenv, ("CUDA_VISIBLE_DEVICES",), affinity=c) for c in "abcd")
+        assert "".join(run_tasks(tasks)) == 2 * expected
+    assert os.getenv("CUDA_VISIBLE_DEVICES") == granted
+
+
+@pytest.mark.parametrize("is_broken", [False, True])
+def test_worker_releases_its_gpu_and_is_replaced_if_that_fails(is_broken, engine, tmp_path):
+    def empty_cache():
+        (tmp_path / "released").touch()
+        if is_broken:
+            raise RuntimeError("CUDA error: device-side assert triggered")
+
+    def work():
+        torch.cuda.is_initialized = lambda: True
+        torch.cuda.synchronize = int
+        torch.cuda.empty_cache = empty_cache
+        return os.getpid()
+
+    first = in_worker(work)
+    assert (tmp_path / "released").exists()
+    assert (in_worker(os.getpid) != first) == is_broken
+
+
+def test_tasks_divide_the_threads_wherever_they_run(engine):
+    def threads(*_):
+        cores = patch("fedkd.models.hardware.granted_cores", return_value=8)
+        with cores, patch.dict(os.environ, OMP_NUM_THREADS="6"):
+            return num_threads()
+
+    assert in_worker(threads) == 3
+    assert in_worker(threads, threading.Lock()) == 3  # in the driver
+    assert list(run_tasks([Task(threads, ())])) == [6]  # Nothing runs beside a lone task.
+
+
+def test_lack_of_memory_in_a_worker_names_the_other_workers(engine):
+    def allocate():
+        with explain_out_of_memory("model.batch_size"):
+            torch.empty(2**60)
+
+    with raises(ModelError, code="out_of_memory", mentions="run.n_jobs"):
+        in_worker(allocate)
 
 
 def test_zero_jobs_are_refused_and_other_numbers_name_the_same_run(tmp_path):
@@ -325,7 +430,7 @@ def test_run_whose_workers_cannot_start_says_so(executable, monkeypatch):
     monkeypatch.setattr(sys, "executable", executable)
     with (
         pytest.warns(FedkdWarning) as caught,
-        open_local(2, (), has_own_code=False, is_requested=True, overlaps=True),
+        open_local(Lanes(2), (), has_own_code=False, is_requested=True, overlaps=True),
     ):
         assert in_worker(os.getpid) == os.getpid()
     assert reasons(caught) == ["one_core"]
@@ -355,6 +460,7 @@ def linear(num_features, num_classes):
 SCRIPT = """
 import pathlib, signal, time
 from fedkd.app.engines.local import open_local
+from fedkd.app.engines.local_cores import Lanes
 from fedkd.federation.tasks import Task, run_tasks
 
 signal.signal(signal.SIGINT, signal.default_int_handler)  # A shell's background jobs ignore it.
@@ -364,7 +470,7 @@ def work(name):
     pathlib.Path(name).touch()
     time.sleep(600)
 
-with open_local(2, (), has_own_code=False, is_requested=True, overlaps=True):
+with open_local(Lanes(2), (), has_own_code=False, is_requested=True, overlaps=True):
     list(run_tasks([Task(work, ("a",)), Task(work, ("b",))]))
 """
 

@@ -10,6 +10,7 @@ import pytest
 import fedkd
 from fedkd._utils import plugins, user_code
 from fedkd.app.engines.local import open_local
+from fedkd.app.engines.local_cores import Lanes
 from fedkd.app.engines.own_modules import find_own_modules
 from fedkd.app.engines.workers import stop_fork_server
 from fedkd.errors import FedkdWarning
@@ -65,7 +66,7 @@ def mine(tmp_path, monkeypatch):
 
 
 def in_worker(function, files=()):
-    with open_local(2, files, has_own_code=True, is_requested=True, overlaps=True):
+    with open_local(Lanes(2), files, has_own_code=True, is_requested=True, overlaps=True):
         (result,) = run_tasks([Task(function, (), affinity=0)])
     return result
 

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from fedkd.algorithms.anchored import TEACHING, VALIDATION
+from fedkd.app.engines.machine import MachineResources
 from fedkd.app.engines.placement import (
-    MachineResources,
     client_task_options,
     embedding_request,
     find_shortage,

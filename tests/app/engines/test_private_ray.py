@@ -16,7 +16,7 @@ from ray._private import services
 from ray._private.authentication.authentication_utils import is_token_auth_enabled
 from ray._private.node import Node
 
-from fedkd.app.engines.placement import detect_resources
+from fedkd.app.engines.machine import detect_resources
 from fedkd.app.engines.private_ray import TOKEN_VARIABLE, private_ray
 from fedkd.app.engines.ray import open_ray
 from fedkd.app.engines.ray_cluster import connect, live_nodes
