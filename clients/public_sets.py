@@ -10,8 +10,9 @@ from functools import lru_cache
 from pathlib import Path
 
 from fedkd._utils.files import atomic_open
+from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import fingerprint, load_dataset
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
@@ -94,7 +95,7 @@ def _regenerate(
 
 @lru_cache(maxsize=8)
 def _load(path: Path, mtime: int) -> tuple[Inputs, str]:
-    inputs = load_dataset(path)["inputs"]
+    inputs = Samples.read(path).inputs
     return inputs, fingerprint(inputs)
 
 

@@ -201,14 +201,14 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
     metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
         test = client.load_private_data("test")
-        if test["inputs"]:
+        if test:
             with single_thread():
                 student = saved_classifier.load_classifier(
                     client.folder / STUDENT_DIR, client.cache_dir
                 )
-                probs = _predict(student, test["inputs"], has_dp=bool(client.policy.protected_unit))
+                probs = _predict(student, test.inputs, has_dp=bool(client.policy.protected_unit))
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
-            metrics["student"] = score_predictions(probs, test["label"])
+            metrics["student"] = score_predictions(probs, test.label.tolist())
             save_predictions(client, probs, test)
             # A client that sends only statistics has no teacher to evaluate.
             if not sends_only_statistics(client.policy):

@@ -27,7 +27,7 @@ from fedkd._utils.gradient_steps import UNKNOWN, count_steps, step_counter
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import derive_seed
 from fedkd.algorithms import check_stateless
-from fedkd.data.types import to_inputs
+from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.errors import DataError, FedkdError, PolicyError, ReleaseError, ScenarioError
@@ -40,7 +40,6 @@ from fedkd.federation.protocol.messages import DISCLOSED_ERRORS
 from fedkd.federation.records import Records
 from fedkd.federation.releases.predictions import Probabilities
 from fedkd.federation.releases.public_features import frozen_features
-from fedkd.federation.releases.statistic import PrivateData
 from fedkd.federation.releases.steps import NORM_SLACK, Predictions, Sums, VoteSums
 from fedkd.federation.run_directory import MODEL_DIR, STEPS_DIR
 from fedkd.federation.step import Input, Step
@@ -273,10 +272,10 @@ class LocalSite:
         counter.save()
 
     @single_thread()
-    def clipped_sum(self, data: PrivateData) -> Int64Array:
+    def clipped_sum(self, samples: Samples) -> Int64Array:
         """Return the sum of each record's clipped terms, shape (num_values,)."""
         queries = self.queries if isinstance(self.step.release, VoteSums) else None
-        records = Records(to_inputs(data.inputs), data.labels, self.facts, queries, self._embed)
+        records = Records(samples, self.facts, queries, self._embed)
         with self._scope:
             total, failure = records.clipped_sum(self.step, self._load_inputs())
         try:

@@ -18,6 +18,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import read_json, read_json_or_none, write_json
+from fedkd.data.samples import Samples
 from fedkd.errors import DataError, PolicyError, ReleaseError
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.privacy.people import sum_over_people
@@ -152,10 +153,14 @@ class StatisticRequest:
         if site_share is not None:
             assert data.perturbation is not None, "a client with DP refuses to share this noise"
             data = replace(data, perturbation=replace(data.perturbation, share=site_share))
-        encode = partial(self._encode, client_level=unit == "client")
+
+        def encode(samples: Samples) -> Int64Array:
+            return self._encode(replace(data, samples=samples), client_level=unit == "client")
+
         if unit == "person":
-            return sum_over_people(encode, data, self.statistic.sent_sensitivity(self.query))
-        return encode(data)
+            sensitivity = self.statistic.sent_sensitivity(self.query)
+            return sum_over_people(encode, data.samples, sensitivity)
+        return encode(data.samples)
 
     def _encode(self, data: PrivateData, *, client_level: bool) -> Int64Array:
         declared = self.statistic.declare(self.query)
@@ -184,18 +189,16 @@ class StatisticRequest:
         # The first student learns from the generator and is validated on the held-out samples, so
         # the generator must not see them. Any other statistic covers all samples.
         is_for_generator = isinstance(self.statistic, GeneratorStatistic | Words)
-        columns = client.load_private_data("private", with_held_out=not is_for_generator)
+        samples = client.load_private_data("private", with_held_out=not is_for_generator)
         model = client.feature_model
         if self.statistic.name == ENCODER_STATISTICS:
             assert client.config.algorithm is not None, "every job with a student has one"
             model = client.config.algorithm.student
         return PrivateData(
-            inputs=columns["inputs"],
-            labels=np.asarray(columns["label"], np.int64),
+            samples,
             teacher=model,
             cache_dir=client.cache_dir,
             public_cache_dir=client.public_cache_dir,
-            groups=columns.get("group", ()),
             perturbation=client.perturbation,
         )
 

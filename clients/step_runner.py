@@ -21,6 +21,7 @@ from flwr.app import RecordDict
 
 from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd.algorithms import job_schedule
+from fedkd.data.samples import Samples
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.accountant import PrivacyEvent
 from fedkd.federation.privacy.config import get_mechanism
@@ -33,7 +34,7 @@ from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import ROUND, metrics_content
 from fedkd.federation.protocol.release import Release, check_field
 from fedkd.federation.releases.predictions import MaskedPredictions, Probabilities
-from fedkd.federation.releases.statistic import STATISTIC_ROWS, PrivateData, Query
+from fedkd.federation.releases.statistic import STATISTIC_ROWS, Query
 from fedkd.federation.releases.steps import (
     ClippedSums,
     Delivery,
@@ -249,15 +250,12 @@ def exact_integers(site: LocalSite, integers: EncodedSums, query: Query) -> Int6
         arrays = integers.unflatten(values, query)
         return integers.encode(arrays, query, client_level=unit == "client")
 
-    def sum_records(records: PrivateData) -> Int64Array:
+    def sum_records(records: Samples) -> Int64Array:
         return encode(site.clipped_sum(records))
 
     if not isinstance(integers.sums, ClippedSums):
         return encode(np.rint(integers.scale * site.values()))
-    columns = client.load_private_data("private")
-    labels = np.asarray(columns["label"], np.int64)
-    groups = columns.get("group", ())
-    data = PrivateData(columns["inputs"], labels, client.config.teacher, groups=groups)
+    data = client.load_private_data("private")
     if unit == "person":
         return sum_over_people(sum_records, data, integers.sent_sensitivity(query))
     return sum_records(data)

@@ -8,11 +8,13 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays
-from fedkd.data.types.storage import StoredDataset, read_keys
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import read_keys
+from fedkd.data.types.text import Texts
 from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.budget import open_budget
 from fedkd.federation.privacy.people import shuffle_records
-from fedkd.federation.releases.statistic import PrivateData
+from fedkd.federation.releases.statistic import PREDICTIONS, PrivateData
 
 from .client import Client
 
@@ -39,7 +41,7 @@ def bind_test_set(client: Client) -> None:
         open_budget(client.root, client.run_name).bind_dataset(file)
 
 
-def save_predictions(client: Client, probs: Float64Array, test: StoredDataset) -> None:
+def save_predictions(client: Client, probs: Float64Array, test: Samples) -> None:
     """Save the student's test predictions, without the samples of classes that the client lacks.
 
     Args:
@@ -47,15 +49,14 @@ def save_predictions(client: Client, probs: Float64Array, test: StoredDataset) -
         probs: Probabilities, shape (num_samples, num_classes).
         test: The samples that they are for.
     """
-    labels = np.asarray(test["label"])
-    groups = test.get("group", ())
+    labels = test.label
     is_valid = (labels >= 0) & (labels < probs.shape[1]) & probs.any(axis=1)
     rows = np.flatnonzero(is_valid)
     people = np.empty(0, str)
-    if groups:  # Person-level DP takes each person's first rows, which must be typical of them.
-        order = shuffle_records(test["inputs"], test["label"], groups)
+    if test.group:  # Person-level DP takes each person's first rows, which must be typical of them.
+        order = shuffle_records(test)
         rows = order[is_valid[order]]
-        people = np.array(groups, str)[rows]
+        people = np.array(test.group, str)[rows]
     arrays = {"probs": probs[rows], "labels": labels[rows], "groups": people}
     write_arrays(client.folder / PREDICTIONS_FILE, arrays)
 
@@ -67,11 +68,8 @@ def load_test_data(client: Client) -> PrivateData:
     """
     file = client.folder / PREDICTIONS_FILE
     saved: dict[str, AnyArray] = read_arrays(file) if file.is_file() else {}
-    return PrivateData(
-        inputs=(),
-        labels=saved.get("labels", np.empty(0, np.int64)),
-        teacher=client.config.teacher,
-        groups=saved.get("groups", np.empty(0)).tolist(),
-        perturbation=client.perturbation,
-        predictions=saved.get("probs", np.empty((0, len(client.config.class_names)))),
-    )
+    probs = saved.get("probs", np.empty((0, len(client.config.class_names))))
+    groups = saved.get("groups", np.empty(0)).tolist()
+    columns = {"label": saved.get("labels"), "group": groups, PREDICTIONS: probs}
+    samples = Samples(Texts([""] * len(probs)), columns)  # The inputs are not kept.
+    return PrivateData(samples, client.config.teacher, perturbation=client.perturbation)

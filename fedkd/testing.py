@@ -30,7 +30,6 @@ from fedkd.app.run.runner import open_engine, run_seed
 from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.compatibility import find_conflicts
 from fedkd.app.scenario.config import AnyScenario, Scenario
-from fedkd.data.samples import Samples
 from fedkd.errors import ArgumentError, FedkdError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.config import PrivacyConfig
@@ -269,12 +268,11 @@ def _effect_of_one_person(client: Any, step: Step, sums: ClippedSums) -> float:
     integers = EncodedSums(name=step.name, sums=sums)
     query = Query(site.facts.num_classes, ())
     difference = compute(site, integers, query)
-    data = Samples.of(**client.load_private_data("private"))
+    data = client.load_private_data("private")
     unit = client.policy.protected_unit
     people = np.asarray(data.group if unit == "person" else range(len(data)))
     rest = data.select(np.flatnonzero(people != people[0]))
     if unit != "client" and len(rest):
-        columns = {"inputs": rest.inputs, "label": rest.label, "group": rest.group}
-        with patch.object(type(client), "load_private_data", return_value=columns):
+        with patch.object(type(client), "load_private_data", return_value=rest):
             difference -= compute(site, integers, query)
     return float(np.linalg.norm(difference)) / (sums.scale * integers.resolution(query))

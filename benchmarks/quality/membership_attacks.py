@@ -37,7 +37,6 @@ from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.data.types.storage import load_dataset
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import EmbeddingKind, Generator, GeneratorKind, TableKind, load_generator
@@ -144,7 +143,7 @@ class Game:
         return round(max(float(roc_auc_score(is_member, s)) for s in (*scores, combined)), 3)
 
     def _load(self, index: int, part: str) -> Samples:
-        return Samples.of(**load_dataset(self.run.client(index) / f"{part}.jsonl"))
+        return Samples.read(self.run.client(index) / f"{part}.jsonl")
 
 
 def attack_transcript(game: Game) -> float:

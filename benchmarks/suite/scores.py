@@ -1,7 +1,7 @@
 """Test scores of fedkd's student, and the pooled data on which its baselines train."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 from sklearn.metrics import accuracy_score, log_loss, roc_auc_score
@@ -87,7 +87,7 @@ def owners(samples: Samples) -> Int64Array:
 
 def _pool(parts: list[Samples]) -> Samples:
     domain = tuple(str(index) for index, part in enumerate(parts) for _ in range(len(part)))
-    return replace(concat_datasets(parts), domain=domain)
+    return concat_datasets(parts).with_columns(domain=domain)
 
 
 def score(probs: FloatArray, y_true: Int64Array) -> Record:

@@ -13,8 +13,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, GenericArray, Int64Array
-from fedkd.data.types import concat_inputs
-from fedkd.data.types.base import Inputs
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.federation.privacy.config import get_mechanism
 from fedkd.federation.protocol.encoding import encode, to_storage_format, value_dtype
 from fedkd.losses.subclass.assignment import SubclassConfig
@@ -52,18 +51,16 @@ def validation_indices(folder: Path) -> Int64Array:
     client = load_latest_client(folder)
     data = client.load_private_data("private")
     setup = replace(client.teacher_setup, groups=client.split_keys())
-    early_stopping = get_mechanism(client.policy).validation_indices(setup, data["inputs"])
+    early_stopping = get_mechanism(client.policy).validation_indices(setup, data.inputs)
     if not client.schedule.holds_out:
         return early_stopping
     train, held_out = client.local_data().split
     return np.union1d(held_out, train[early_stopping])
 
 
-def pooled_data(folders: Sequence[Path], model: ModelConfig) -> tuple[Inputs, Int64Array]:
-    """Return the inputs and labels on which these clients would train a model."""
-    parts = [load_latest_client(folder).training_data(model) for folder in folders]
-    labels = np.array([label for part in parts for label in part["label"]], np.int64)
-    return concat_inputs(part["inputs"] for part in parts), labels
+def pooled_data(folders: Sequence[Path], model: ModelConfig) -> Samples:
+    """Return the samples on which these clients would train a model."""
+    return concat_datasets(load_latest_client(folder).training_data(model) for folder in folders)
 
 
 def probe_embeddings(folder: Path, inputs: Sequence[Any]) -> Float64Array:

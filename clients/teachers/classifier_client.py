@@ -238,8 +238,8 @@ class ClassifierClient:
             # A function that returns dicts may leave out unlikely classes.
             return np.asarray(has_class | self.probabilities().any(axis=0), np.uint8)
         data = client.load_private_data("private")
-        people = data.get("group") or range(len(data["label"]))
-        labels = [label for label, _ in set(zip(data["label"], people, strict=True))]
+        people = data.group or range(len(data))
+        labels = [label for label, _ in set(zip(data.label.tolist(), people, strict=True))]
         counts = np.bincount(labels, minlength=len(client.config.class_names))
         return np.asarray(counts >= client.min_document_frequency, np.uint8)
 
@@ -279,8 +279,8 @@ class ClassifierClient:
     def evaluate_round_teacher(self) -> Metrics:
         """Evaluate this round's teacher on the local test set, exactly and only for local use."""
         test = self.client.load_private_data("test")
-        probs = self._predict_test(test["inputs"])
-        return score_predictions(probs, test["label"])
+        probs = self._predict_test(test.inputs)
+        return score_predictions(probs, test.label.tolist())
 
     def evaluate(self) -> Metrics:
         """Evaluate this round's teacher, with the same noise as in the student's evaluation.
@@ -289,12 +289,12 @@ class ClassifierClient:
         samples have that class.
         """
         test = self.client.load_private_data("test")
-        probs = self._predict_test(test["inputs"])
-        labels = np.asarray(test["label"], np.int64)
+        probs = self._predict_test(test.inputs)
+        labels = test.label
         valid = prediction_mask(probs) & (labels >= 0)
         if not valid.any():
             return {"num_samples": 0}
-        groups = list(compress(test.get("group", ()), valid))
+        groups = list(compress(test.group, valid))
         sums = noisy_sums(probs[valid], labels[valid], self.client.perturbation, groups)
         scores = scores_from_sums(sums)
         return {"num_samples": int(valid.sum())} | {name: scores[name] for name in SCORES}
@@ -318,7 +318,7 @@ class ClassifierClient:
 
     def _save_input_spec(self) -> None:
         """Let ``fedkd.load_student`` read a co-distilled teacher, which the client keeps."""
-        inputs = self.client.load_private_data("private")["inputs"]
+        inputs = self.client.load_private_data("private").inputs
         InputSpec.of(inputs).save(self.client.round_dir / "teacher")
 
     def _fit_teacher(self) -> Metrics:
@@ -331,20 +331,20 @@ class ClassifierClient:
         model = parse_teacher(config.teacher, "teacher")
         data = client.training_data(model)
         public = client.public_inputs("transfer")
-        label = np.asarray(data["label"], np.int64)
+        label = data.label
         setup = replace(
             client.teacher_setup,
             init_from=pretrain(client),
-            groups=data.get("group", ()),
+            groups=data.group,
             on_start=partial(charge_training, client),
         )
-        if get_mechanism(client.policy).fit_teacher(setup, data["inputs"], label, public):
+        if get_mechanism(client.policy).fit_teacher(setup, data.inputs, label, public):
             return {"num_samples": len(label)}
         num_classes = len(config.class_names)
         if isinstance(model, EstimatorModel):
             count_steps(UNKNOWN)
             fitted = model.fit(
-                data["inputs"],
+                data.inputs,
                 label,
                 num_classes,
                 public=public,
@@ -356,11 +356,9 @@ class ClassifierClient:
         assert isinstance(model, TrainableModel)
         with single_thread():
             teacher = (
-                setup.build(public, fit_inputs=data["inputs"])
+                setup.build(public, fit_inputs=data.inputs)
                 if setup.init_from is None
-                else load_with_extended_vocab(
-                    setup.init_from, model, data["inputs"], client.cache_dir
-                )
+                else load_with_extended_vocab(setup.init_from, model, data.inputs, client.cache_dir)
             )
             # A co-distilled teacher is the client's own model, which must load without settings.
             save = teacher.save if config.rounds else partial(model.save_trained, teacher)
@@ -369,9 +367,7 @@ class ClassifierClient:
                 return {"num_samples": len(label)}
             loss = teacher_loss(model, label, config.ground_cost)
             title = f"{config.name}, teacher"
-            fit = partial(
-                trainer.fit, teacher, data["inputs"], loss, seed=setup.seed, progress=title
-            )
+            fit = partial(trainer.fit, teacher, data.inputs, loss, seed=setup.seed, progress=title)
             fit = partial(fit, groups=client.split_keys())
             history = fit(setup.settings(len(label)))
             is_small = 0 < history.num_val <= trainer.MIN_VALIDATION_SAMPLES

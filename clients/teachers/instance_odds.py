@@ -41,17 +41,17 @@ def train_open_set(client: Client) -> None:
         public = public[: -client.config.num_augmented]
     config = open_set_config(parse_teacher(client.config.teacher, "teacher"), public)
     data = client.load_private_data("private")
-    if not data["inputs"]:
+    if not data:
         return
-    label = np.array(data["label"])
+    label = data.label
     with single_thread():
         model = fit_open_set(
             config,
-            data["inputs"],
+            data.inputs,
             label,
             public,
             min_document_frequency=client.min_document_frequency,
-            groups=data.get("group", ()),
+            groups=data.group,
             seed=client.teacher_setup.seed,
             cache_dir=client.cache_dir,
             progress=f"{client.config.name}, open-set model",
@@ -60,8 +60,8 @@ def train_open_set(client: Client) -> None:
     (_folder(client) / README_FILE).unlink(missing_ok=True)
     # Every chunk of predictions includes the class prior, so keep the labels at hand.
     write_array(_folder(client) / "labels.npy", label)
-    if data.get("group"):
-        rows = typical_rows_per_person(label, data["group"], len(client.config.class_names))
+    if data.group:
+        rows = typical_rows_per_person(label, data.group, len(client.config.class_names))
         write_array(_folder(client) / _ROWS_PER_PERSON_FILE, rows)
 
 

@@ -16,13 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from fedkd._utils.arrays import Float32Array
 from fedkd._utils.files import read_json_or_none, replace_link, write_json
 from fedkd._utils.seeds import derive_seed
 from fedkd.data.samples import Samples
-from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ModelError
 from fedkd.federation.client_config import LABELED_FILE
 from fedkd.federation.privacy.config import get_mechanism
@@ -100,21 +97,21 @@ def train_on_soft_labels(
     if client.last_trained.round != client.round:  # revisit_epochs = 0
         return teacher
     data = client.training_data(model)
-    label = np.asarray(data["label"], np.int64)
-    setup = replace(client.teacher_setup, groups=data.get("group", ()))
+    label = data.label
+    setup = replace(client.teacher_setup, groups=data.group)
     if mechanism.trains_teacher:
         init_dir = client.round_dir / DIGESTED_DIR
         teacher.save(init_dir, config.class_names)
         public = client.public_inputs("transfer")
         setup = replace(setup, init_from=init_dir, on_start=partial(charge_training, client))
-        mechanism.fit_teacher(setup, data["inputs"], label, public)
+        mechanism.fit_teacher(setup, data.inputs, label, public)
         return None
     # FedMD's revisit phase. It reuses the validation split of the first training.
     settings = _phase_settings(model, rounds.revisit_epochs)
     train, validation = trainer.train_val_split(
         len(label), model.validation_fraction, setup.seed, client.split_keys()
     )
-    inputs = trainer.as_inputs(teacher, data["inputs"])
+    inputs = trainer.as_inputs(teacher, data.inputs)
     full_loss = teacher_loss(model, label, config.ground_cost)
     val_loss = partial(trainer.mean_loss, teacher, inputs, full_loss, validation)
     loss = teacher_loss(model, label[train], config.ground_cost)
@@ -147,9 +144,9 @@ def pretrain(client: Client) -> Path | None:
     config = client.config
     folder = client.folder / PRETRAINED_DIR
     uses_dp = get_mechanism(client.policy).trains_teacher
-    labeled = Samples.of(**load_dataset(client.public_folder / LABELED_FILE))
+    labeled = Samples.read(client.public_folder / LABELED_FILE)
     if not uses_dp:
-        labeled = labeled.without(Samples.of(client.load_private_data("test")["inputs"]))
+        labeled = labeled.without(Samples(client.load_private_data("test").inputs))
     if not labeled:
         return None
     public = client.public_inputs("transfer")

@@ -10,6 +10,7 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.fixed_point import scale_to_norm
 from fedkd.attacks.scoring import AttackResult, evaluate_attack
+from fedkd.data.samples import Samples
 from fedkd.data.types.table import TableRows
 from fedkd.federation.facts import Facts
 from fedkd.federation.privacy.discrete_gaussian import NoiseShare
@@ -108,7 +109,7 @@ def _vote_scores(share: NoiseShare, key: NoiseKey) -> Float64Array:
     arguments = {"model": {"scores": np.array([[1e9, -1e9]])}}
 
     def total(start: int) -> Int64Array:
-        records = Records(rows[start:], labels[start:], facts, rows[:1], np.asarray)
+        records = Records(Samples.of(rows[start:], labels[start:]), facts, rows[:1], np.asarray)
         return records.sum_votes(sums, arguments)
 
     canary = total(0) - total(1)

@@ -1,9 +1,10 @@
 """The in-memory dataset, and hash-based sampling that is independent of sample order."""
 
 import hashlib
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections import ChainMap, Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import chain
 from operator import eq
 from pathlib import Path
@@ -13,42 +14,51 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd._utils.seeds import derive_seed
+from fedkd.cache.keys import Digestible
 from fedkd.columns.cells import Coded, factorize
 from fedkd.columns.people import can_coincide
 from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import fingerprint, write_dataset
+from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows
 
 MAX_LISTED = 10
+# Values by the name of their column, one for each sample: a tuple of strings, or an array.
+Columns = Mapping[str, Any]
+# These place a sample in a simulation's splits and scores. No file of a client has them.
+_UNSTORED = frozenset({"domain", "record", "target"})
 
 
 @dataclass(frozen=True)
-class Samples:
-    """The samples of one split or one client.
+class Samples(Digestible):
+    """The samples of one split or one client: their inputs, and any named columns.
+
+    All columns are selected, joined, written and read alike, so a new one needs no code here. The
+    properties name those that fedkd uses, and say what holds without them.
 
     Attributes:
         inputs: The texts, table rows, images or other inputs.
-        label: Class indices, or -1 for unlabeled samples, shape (num_samples,).
-        domain: Domain of each sample, or "" if the source has no domains.
-        group: ID of each sample's person, or empty without a group column.
-        record: Each sample's :func:`~fedkd.data.samples.record_keys` within its file. If empty,
-            the keys are derived from these samples alone.
-        target: The unbinned values of a continuous target, shape (num_samples,).
+        columns: The other values of the samples. A column that is None or () is left out.
+
+    Example:
+        >>> Samples.of(["a", "b"], [0, 1], weight=[0.5, 2.0]).select([1]).columns
+        {'label': array([1]), 'weight': array([2.])}
     """
 
     inputs: Inputs
-    label: Int64Array
-    domain: tuple[str, ...]
-    group: tuple[str, ...] = ()
-    record: tuple[str, ...] = ()
-    target: Float64Array | None = None
+    columns: Columns = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        columns = {
+            name: _to_column(values)
+            for name, values in self.columns.items()
+            if isinstance(values, np.ndarray) or values
+        }
         object.__setattr__(self, "inputs", to_inputs(self.inputs))
+        object.__setattr__(self, "columns", columns)
 
     def __len__(self) -> int:
-        return len(self.label)
+        return len(self.inputs)
 
     @classmethod
     def of(
@@ -56,16 +66,49 @@ class Samples:
         inputs: Inputs,
         label: Int64Array | Sequence[int] | None = None,
         group: Sequence[str] = (),
+        **columns: Any,
     ) -> Samples:
-        """Create samples without domains and, by default, without labels.
+        """Create samples from their columns.
 
         Args:
             inputs: The unlabeled samples.
-            label: Their class indices, shape (num_samples,). The default is -1, meaning unlabeled.
+            label: Their class indices, shape (num_samples,), if known.
             group: The ID of each sample's person, if known.
+            **columns: Any further columns.
         """
-        labels = np.asarray(np.full(len(inputs), -1) if label is None else label, np.int64)
-        return cls(inputs, labels, ("",) * len(inputs), tuple(group))
+        labels = None if label is None else np.asarray(label, np.int64)
+        return cls(inputs, {"label": labels, "group": group, **columns})
+
+    @classmethod
+    def read(cls, path: Path, *, missing_ok: bool = False) -> Samples:
+        """Load what :meth:`write` saved. With ``missing_ok``, a missing file has no samples."""
+        return cls.of(**load_dataset(path, missing_ok=missing_ok))
+
+    @cached_property
+    def label(self) -> Int64Array:
+        """Class indices, or -1 for unlabeled samples, shape (num_samples,)."""
+        label = self.columns.get("label")
+        return np.asarray(np.full(len(self), -1) if label is None else label, np.int64)
+
+    @cached_property
+    def domain(self) -> tuple[str, ...]:
+        """The domain of each sample, or "" if the source has no domains."""
+        return tuple(self.columns.get("domain") or ("",) * len(self))
+
+    @property
+    def group(self) -> tuple[str, ...]:
+        """The ID of each sample's person, or () without a group column."""
+        return tuple(self.columns.get("group", ()))
+
+    @property
+    def record(self) -> tuple[str, ...]:
+        """Each sample's :func:`record_keys` within its file, or () if they were not fixed."""
+        return tuple(self.columns.get("record", ()))
+
+    @property
+    def target(self) -> Float64Array | None:
+        """The unbinned values of a continuous target, shape (num_samples,)."""
+        return self.columns.get("target")
 
     @property
     def text(self) -> tuple[str, ...]:
@@ -80,7 +123,7 @@ class Samples:
     def with_record_keys(self) -> Samples:
         """Fix the record keys of a whole file, so that they remain comparable between subsets."""
         order = np.lexsort((Coded.of_strings(self.domain).codes, self.label))
-        return replace(self, record=record_keys(self.inputs, order))
+        return self.with_columns(record=record_keys(self.inputs, order))
 
     def for_scoring(self) -> Samples:
         """Return these samples as a test set, whose inputs are those that ``predict`` would see."""
@@ -105,25 +148,48 @@ class Samples:
         return self.select(np.flatnonzero(~shared)) if shared.any() else self
 
     def write(self, path: Path, keys: Sequence[str] | None = None) -> None:
-        """Save the inputs, labels and groups for :func:`fedkd.data.types.storage.load_dataset`.
+        """Save the inputs and columns for :meth:`read`, without domains, records and targets.
 
         Args:
             path: The file of rows.
             keys: One string per sample to store instead of its content key.
         """
-        groups: dict[str, Any] = {"group": self.group} if self.group else {}
-        write_dataset(path, self.inputs, keys, label=self.label.tolist(), **groups)
+        columns = {
+            name: values.tolist() if isinstance(values, np.ndarray) else values
+            for name, values in {"label": self.label, **self.columns}.items()
+            if name not in _UNSTORED
+        }
+        write_dataset(path, self.inputs, keys, **columns)
 
     def select(self, indices: Int64Array | Sequence[int]) -> Samples:
         """Return the samples at ``indices``, shape (num_selected,), in that order."""
         rows = np.asarray(indices, dtype=np.int64)
-        positions = rows.tolist()
-        domain, group, record = (
-            tuple(map(column.__getitem__, positions)) if column else ()
-            for column in (self.domain, self.group, self.record)
-        )
-        target = None if self.target is None else self.target[rows]
-        return Samples(self.inputs[rows], self.label[rows], domain, group, record, target)
+        return Samples(self.inputs[rows], select_rows(self.columns, rows))
+
+    def with_columns(self, **columns: Any) -> Samples:
+        """Return these samples with the given columns added or replaced."""
+        return Samples(self.inputs, {**self.columns, **columns})
+
+    def digest_parts(self) -> object:
+        """Return all columns, in the order that the names of deployed clients' files rest on."""
+        names = ("inputs", "label", "domain", "group", "record", "target")
+        return {name: getattr(self, name) for name in names} | {**self.columns}
+
+
+def _to_column(values: Any) -> Any:
+    if isinstance(values, np.ndarray):
+        return values
+    return tuple(values) if isinstance(values[0], str) else np.asarray(values)
+
+
+def select_rows(columns: Columns, rows: Int64Array) -> Columns:
+    """Return the values of each column at the indices ``rows``, shape (num_selected,)."""
+    return {
+        name: values[rows]
+        if isinstance(values, np.ndarray)
+        else tuple(map(values.__getitem__, rows.tolist()))
+        for name, values in columns.items()
+    }
 
 
 def _isin(keys: Sequence[str], others: Sequence[str]) -> BoolArray:
@@ -133,19 +199,23 @@ def _isin(keys: Sequence[str], others: Sequence[str]) -> BoolArray:
 
 
 def concat_datasets(parts: Iterable[Samples]) -> Samples:
-    """Concatenate datasets in order. If only some have groups, the others get the group ""."""
+    """Concatenate datasets in order.
+
+    If only some have a column of strings, the others get "". If only some have a column of numbers,
+    other than the label, it is left out.
+    """
     parts = tuple(parts)
-    groups = (part.group or ("",) * len(part) for part in parts)
-    records = (part.record_keys for part in parts)
-    targets = [part.target for part in parts if part.target is not None]
-    return Samples(
-        concat_inputs(part.inputs for part in parts),
-        np.concatenate([part.label for part in parts] or [np.empty(0, np.int64)]),
-        tuple(chain.from_iterable(part.domain for part in parts)),
-        tuple(chain.from_iterable(groups)) if any(part.group for part in parts) else (),
-        tuple(chain.from_iterable(records)) if any(part.record for part in parts) else (),
-        np.concatenate(targets) if targets and len(targets) == len(parts) else None,
-    )
+    if any(part.record for part in parts):
+        parts = tuple(part.with_columns(record=part.record_keys) for part in parts)
+    own = [{**part.columns, "label": part.label} for part in parts if len(part)]
+    columns: dict[str, Any] = {}
+    for name, example in ChainMap(*own).items():
+        if isinstance(example, tuple):
+            filled = (part.columns.get(name) or ("",) * len(part) for part in parts)
+            columns[name] = tuple(chain.from_iterable(filled))
+        elif all(name in found for found in own):
+            columns[name] = np.concatenate([found[name] for found in own])
+    return Samples(concat_inputs(part.inputs for part in parts), columns)
 
 
 def hash_texts(texts: Iterable[str], seed: int, purpose: str) -> AnyArray:

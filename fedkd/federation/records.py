@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import FloatArray, Int64Array
+from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.federation.client_view import Record
@@ -29,15 +30,13 @@ class Records:
     """One party's labeled samples, and what turns each of them into a ``Record``.
 
     Attributes:
-        inputs: The samples.
-        labels: Their class indices, shape (num_samples,).
+        samples: The labeled samples.
         facts: The job's public sizes and schema.
         queries: The transfer set. Only a step that releases ``VoteSums`` needs it.
         embed: Maps samples to their frozen features, shape (num_samples, dim).
     """
 
-    inputs: Inputs
-    labels: Int64Array
+    samples: Samples
     facts: Facts
     queries: Inputs | None
     embed: Callable[[Inputs], FloatArray]
@@ -61,14 +60,14 @@ class Records:
         if isinstance(release, VoteSums):
             return self.sum_votes(release, arguments), None
         assert isinstance(release, ClippedSums) and step.compute is not None
-        inputs = self.inputs
+        inputs = self.samples.inputs
         total = np.zeros(release.num_values, np.int64)
         embeddings = self.embed(inputs) if step.reads_embeddings else np.empty((len(inputs), 0))
         failure = None
         # Crafted inputs could cause slow denormal arithmetic for one record, whose presence the
         # response time would then reveal.
         with flush_denormals():
-            for row, label in enumerate(self.labels.tolist()):
+            for row, label in enumerate(self.samples.label.tolist()):
                 try:
                     embedding = embeddings[row].astype(np.float64)  # a copy, without other rows
                     record = Record(inputs[row : row + 1], label, self.facts, embedding)
@@ -86,11 +85,12 @@ class Records:
         weights = query_weights(
             self.queries, len(scores), ridge=release.ridge, column_weights=columns
         )
-        points = self.embed(self.inputs) if isinstance(self.queries, Embedded) else self.inputs
+        inputs = self.samples.inputs
+        points = self.embed(inputs) if isinstance(self.queries, Embedded) else inputs
         with flush_denormals():
             return sum_votes(
                 weights.blocks(points),
-                self.labels,
+                self.samples.label,
                 scores,
                 residual_norm=release.residual_norm,
                 sensitivity=math.floor(release.scale * release.max_norm),

@@ -20,7 +20,7 @@ from fedkd._utils.json_lines import read_rows
 from fedkd.cache.memory import SizedCache
 from fedkd.data.samples import Samples
 from fedkd.data.split.keys import MAX_CACHED_KEYS, split_keys
-from fedkd.data.types.storage import load_dataset, read_keys
+from fedkd.data.types.storage import read_keys
 from fedkd.federation.client_config import CLIENT_CONFIG_FILE
 from fedkd.federation.privacy.cohorts import keyed_hashes
 from fedkd.federation.privacy.keystream import load_noise_secret
@@ -41,7 +41,7 @@ def read_split_keys(dataset: Path) -> tuple[str, ...]:
 
 def _derive_split_keys(dataset: Path, version: object) -> tuple[str, ...]:
     """``version`` is only a cache key."""
-    return split_keys(Samples.of(**load_dataset(dataset)))
+    return split_keys(Samples.read(dataset))
 
 
 # A client needs its keys several times in every round.

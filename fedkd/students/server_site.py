@@ -17,7 +17,7 @@ from fedkd._utils.gradient_steps import log_steps
 from fedkd._utils.progress import label_stages
 from fedkd._utils.seeds import derive_seed
 from fedkd.calibration.validation import VALIDATION_FRACTION, ValidationSums
-from fedkd.data.samples import Samples
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import SERVER
 from fedkd.data.split.server_data import ServerDataset
 from fedkd.data.split.transfer import whole_groups
@@ -51,23 +51,20 @@ def load_server_rows(
         # The samples are shuffled, and the first are unseen by the server's independent teacher.
         num_held_out = whole_groups(part, range(len(part)), round(VALIDATION_FRACTION * len(part)))
         trained.append(np.arange(len(part)) >= num_held_out)
-    rows, *others = parts
-    inputs = rows.inputs.concat([part.inputs for part in others]) if others else rows.inputs
-    groups = list(rows.group)
-    if groups:  # Each stand-in is another person.
-        groups += (f"stand-in {index}" for index in range(len(rows), len(inputs)))
+    rows = concat_datasets(parts)
+    if own := parts[0].group:  # Each stand-in is another person.
+        others = (f"stand-in {index}" for index in range(len(own), len(rows)))
+        rows = rows.with_columns(group=(*own, *others))
     is_validated = plan.algorithm.validates_student and not plan.skips_validation
     # Clients receive the generator, so these statistics get the same noise and word threshold as
     # theirs. Only someone who has all of the samples can derive the key.
-    key = fingerprint(sorted(inputs.content_keys())).encode()
-    return LocalData(
-        inputs,
-        np.concatenate([part.label for part in parts]),
+    key = fingerprint(sorted(rows.inputs.content_keys())).encode()
+    return LocalData.of(
+        rows,
         Perturbation(key, min_document_frequency=plan.privacy.min_document_frequency),
-        groups,
         min_frequency=1,  # Nobody else chooses the queries, and so could probe for a rare word.
         holds_out=is_validated and not plan.num_folds,
-        earlier={"used": np.ones(len(inputs), bool), "trained": np.concatenate(trained)},
+        earlier={"used": np.ones(len(rows), bool), "trained": np.concatenate(trained)},
     )
 
 
@@ -102,9 +99,8 @@ class LocalServerSite:
         if not isinstance(sums, ClippedSums):
             message = "The server can only sum the step $value if its $key is `ClippedSums`."
             raise ReleaseError(message, key="release", value=name)
-        records = Records(
-            self.data.inputs, self.data.labels, federation.facts, federation.queries, self.embed
-        )
+        samples = Samples(self.data.inputs, self.data.columns)
+        records = Records(samples, federation.facts, federation.queries, self.embed)
 
         @single_thread()
         def compute() -> dict[str, Any]:

@@ -280,7 +280,7 @@ def test_client_that_declines_or_has_a_mechanism_refuses_every_step(server, poli
     assert_refused(server.train(1), PolicyError)
     assert_refused(server.validate(1, digest, digest), PolicyError)
     client = load_client(server.client.folder)
-    assert len(client.load_private_data("private")["label"]) == client.num_samples
+    assert len(client.load_private_data("private").label) == client.num_samples
 
 
 @pytest.mark.parametrize("step", [VALIDATION, TEACHING])

@@ -67,7 +67,7 @@ def test_deployed_client_caches_embeddings_across_runs(
         client = load_client(client_dir)
         transfer_id = fingerprint(client.public_inputs("transfer"))
         ClassifierClient(client).release_predictions("transfer", (0, 50), transfer_id)
-    texts = {*client.load_private_data("private")["inputs"], *client.public_inputs("transfer")}
+    texts = {*client.load_private_data("private").inputs, *client.public_inputs("transfer")}
     # Open-set training also embeds the public texts, into the separate private cache.
     assert embedded == Counter(texts) + Counter(client.public_inputs("transfer"))
 

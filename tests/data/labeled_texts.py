@@ -14,10 +14,8 @@ labeled_texts = st.lists(st.tuples(words, st.integers(0, 2)), min_size=1, max_si
 
 
 def make_dataset(pairs: list[tuple[str, int]]) -> Samples:
-    return Samples(
-        tuple(text for text, _ in pairs),
-        np.array([label for _, label in pairs], dtype=np.int64),
-        ("",) * len(pairs),
+    return Samples.of(
+        tuple(text for text, _ in pairs), np.array([label for _, label in pairs], dtype=np.int64)
     )
 
 

@@ -15,8 +15,9 @@ import pytest
 from fedkd.data.readers.arrow import read_regular_csv, scalar_cells
 from fedkd.data.readers.sources import read_table
 from fedkd.data.readers.tables import ColumnNames
+from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
-from fedkd.data.types.storage import decode_inputs, encode_inputs, load_dataset, write_dataset
+from fedkd.data.types.storage import decode_inputs, encode_inputs, write_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 from fedkd.models.tabular.mlp import MLP
@@ -77,7 +78,7 @@ def test_keys_and_their_file_are_those_that_earlier_budgets_recorded(tmp_path):
     file = tmp_path / "private.jsonl"
     write_dataset(file, rows, label=[1] * 600)
     assert file.read_text() == "".join(json.dumps({"key": k, "label": 1}) + "\n" for k in keys)
-    stored = load_dataset(file)["inputs"]
+    stored = Samples.read(file).inputs
     assert stored[300:].concat([rows[:300]]).content_keys() == keys[300:] + keys[:300]
     assert decode_inputs(encode_inputs(stored)).content_keys() == keys
 
@@ -87,7 +88,7 @@ def test_tables_stored_by_earlier_versions_still_load(tmp_path):
     file.write_text('{"key": "k", "label": 1}\n')
     content = b"table".ljust(64) + b'[["x", "a"], ["a"], [["u"]]]\n' + struct.pack("<d", 2)
     file.with_suffix(".inputs").write_bytes(content)
-    assert list(load_dataset(file)["inputs"]) == [(2.0, "u")]
+    assert list(Samples.read(file).inputs) == [(2.0, "u")]
 
 
 def test_stored_rows_have_no_trace_of_other_categories(tmp_path):

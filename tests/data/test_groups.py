@@ -17,7 +17,6 @@ from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.split.federated_data import split_federation
-from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.text import Texts
 from fedkd.errors import DataError
 from fedkd.federation.privacy.mechanisms.pate import assign_shards
@@ -209,9 +208,9 @@ def test_deployed_client_stores_its_own_groups_and_bins_its_own_target(tmp_path)
         JobPlan(client, job)
     configure(client, data=data | {"bins": [-9, 0, 9]}, teacher={"model": "mlp"})
     (plan := JobPlan(client, job)).write()
-    stored = load_dataset(plan.seeds[0].run_dir / "private.jsonl")
-    assert stored["group"] == own.patient_id.tolist()
-    assert stored["label"] == (own.outcome >= 0).tolist()
+    stored = Samples.read(plan.seeds[0].run_dir / "private.jsonl")
+    assert list(stored.group) == own.patient_id.tolist()
+    assert stored.label.tolist() == (own.outcome >= 0).tolist()
     assert plan.policy.protected_unit == "person"
     assert "person_not_covered" not in {getattr(line, "code", "") for line in review_plan(plan)}
 

@@ -8,9 +8,10 @@ import pytest
 
 import fedkd
 from fedkd.data.config import DataConfig, LabelsConfig
+from fedkd.data.samples import Samples
 from fedkd.data.split.corpus import load_corpus
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.storage import load_dataset, read_keys, write_dataset
+from fedkd.data.types.storage import read_keys, write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.text import html_to_text
 from fedkd.topics.config import PreprocessingConfig
@@ -79,4 +80,4 @@ def test_topic_model_reads_html_as_it_did_when_it_was_saved(tmp_path):
 
 def test_a_client_stores_the_text_under_the_key_by_which_its_budget_knows_it(tmp_path):
     write_dataset(file := tmp_path / "private.jsonl", Texts(["late goal"]), [PAGE])
-    assert load_dataset(file)["inputs"] == ("late goal",) and read_keys(file) == [PAGE]
+    assert Samples.read(file).inputs == ("late goal",) and read_keys(file) == [PAGE]

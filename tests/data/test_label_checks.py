@@ -1,7 +1,6 @@
 """Columns that give the label away and codes for "missing", by every entry point."""
 
 import warnings
-from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -34,7 +33,7 @@ ROUNDED_INCOMES = 1e3 * np.append(np.repeat(np.arange(20, 100, 5), 20), [150, 20
 
 def samples(column, label=LABEL, **fields):
     rows = TableRows.from_columns({"age": AGE, "x": column}, "", None)
-    return replace(Samples.of(rows, label), **fields)
+    return Samples.of(rows, label, **fields)
 
 
 def columns(notices, code="label_leak"):
@@ -71,7 +70,9 @@ def test_leak_is_found_across_small_sites_and_at_a_single_one():
 def test_constant_of_a_person_is_no_leak():
     visits = samples(NOISE).select(np.repeat(np.arange(0, SIZE, 10), 50))
     assert check_labels({"a": visits})
-    assert not check_labels({"a": replace(visits, group=tuple(map(str, np.arange(2000) // 50)))})
+    assert not check_labels(
+        {"a": visits.with_columns(group=tuple(map(str, np.arange(2000) // 50)))}
+    )
 
 
 @pytest.mark.parametrize(("noise", "expected"), [(0.05, {"x"}), (0.4, set())])

@@ -1,4 +1,3 @@
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -24,10 +23,10 @@ KINDS = [
 
 def make_dataset(count: int, seed: int, prefix: str = "row") -> Samples:
     rng = np.random.default_rng(seed)
-    return Samples(
+    return Samples.of(
         tuple(f"{prefix} {n}" for n in range(count)),
         rng.integers(0, 3, size=count),
-        tuple(DOMAINS[int(n)] for n in rng.choice(3, size=count, p=[0.5, 0.3, 0.2])),
+        domain=tuple(DOMAINS[int(n)] for n in rng.choice(3, size=count, p=[0.5, 0.3, 0.2])),
     )
 
 
@@ -118,7 +117,7 @@ def test_client_names_are_zero_padded_and_quantity_skew_is_linear() -> None:
 
 
 def test_domain_names_are_sanitized_for_file_systems() -> None:
-    private = Samples(("a", "b"), np.zeros(2, np.int64), ("health/care", ".."))
+    private = Samples.of(("a", "b"), np.zeros(2, np.int64), domain=("health/care", ".."))
     names = [part.name for part in make_partitions(private, private, {"by": "domain"}, 2)]
     assert names == ["domain", "health-care"]
 
@@ -134,7 +133,7 @@ def test_domain_names_are_sanitized_for_file_systems() -> None:
     ],
 )
 def test_client_names_are_distinct_portable_directory_names(domains) -> None:
-    private = Samples(("a", "b"), np.zeros(2, np.int64), domains)
+    private = Samples.of(("a", "b"), np.zeros(2, np.int64), domain=domains)
     names = [part.name for part in make_partitions(private, private, {"by": "domain"}, 2)]
     assert len({name.lower() for name in names}) == 2
     assert all(len(name.encode()) <= 120 and not set(name) & set("/:\x85\u202e") for name in names)
@@ -149,7 +148,7 @@ def test_dirichlet_leaves_no_client_of_a_large_federation_empty() -> None:
 
 def test_two_skewed_classes_reach_ten_clients_with_any_seed() -> None:
     private = make_dataset(450, 0)
-    private = replace(private, label=private.label % 2)
+    private = private.with_columns(label=private.label % 2)
     clients = ClientsConfig(count=10, partition={"by": "dirichlet", "alpha": 0.1})
     for seed in range(20):
         parts = partition_indices(private, clients, seed)
@@ -168,7 +167,7 @@ def test_rejects_infeasible_partitions() -> None:
         make_partitions(private, test, {"by": "quantity"}, 9)
     with raises(DataError, key="clients.names", value="toys"):
         make_partitions(make_dataset(50, 0), test, {"by": "domain"}, 2, names=("toys", "dvd"))
-    blank = Samples(("a", "b"), np.zeros(2, np.int64), ("", "x"))
+    blank = Samples.of(("a", "b"), np.zeros(2, np.int64), domain=("", "x"))
     with raises(DataError, key="data.domain_column"):
         make_partitions(blank, test, {"by": "domain"}, 2)
 
@@ -185,7 +184,9 @@ def test_largest_remainder_preserves_total_with_error_below_one(total, weights) 
 def test_hash_order_sorts_by_hash_then_label_then_domain() -> None:
     rng = np.random.default_rng(0)
     text = tuple(f"text {n}" for n in rng.integers(0, 60, 200))
-    given = Samples(text, rng.integers(0, 3, 200), tuple(f"d{n}" for n in rng.integers(0, 12, 200)))
+    given = Samples.of(
+        text, rng.integers(0, 3, 200), domain=tuple(f"d{n}" for n in rng.integers(0, 12, 200))
+    )
     keys = hash_texts(text, 4, "partition")
     expected = sorted(range(200), key=lambda i: (keys[i], given.label[i], given.domain[i]))
     assert hash_order(given, 4, "partition").tolist() == expected

@@ -38,7 +38,7 @@ def test_partitions_match_flwr_datasets(by):
     for seed in range(25):
         rng = np.random.default_rng(seed)
         size, count = int(rng.integers(8, 300)), int(rng.integers(1, 9))
-        dataset = Samples(tuple(map(str, range(size))), rng.integers(0, 5, size), ("",) * size)
+        dataset = Samples.of(tuple(map(str, range(size))), rng.integers(0, 5, size))
         partitioner = peer(count, derive_seed(seed, "", 0, "partition"))
         expected = from_flower(partitioner, dataset, count, seed)
         clients = ClientsConfig(count=count, partition={"by": by, **settings})  # type: ignore[arg-type]

@@ -101,7 +101,7 @@ def test_sites_may_each_be_sorted_by_class():
     labels = np.arange(600) // 30 % 2
     sites = tuple(str(row // 60) for row in range(600))
     rows = np.random.default_rng(1).normal(size=(600, 5)) + labels[:, None]
-    assert split_keys(Samples(rows, labels, sites)) == ()
+    assert split_keys(Samples.of(rows, labels, domain=sites)) == ()
 
 
 def cuts(keys):

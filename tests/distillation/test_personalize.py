@@ -16,7 +16,6 @@ from fedkd.app.run.runner import run_scenario
 from fedkd.app.scenario.load import parse_scenario
 from fedkd.data.samples import Samples
 from fedkd.data.split.federated_data import split_federation
-from fedkd.data.types.storage import load_dataset
 from fedkd.errors import ArgumentError, DataError, FedkdWarning
 from fedkd.models.personalization.own_model import blend_with_own_model
 from fedkd.results.seed_result import read_result
@@ -115,9 +114,9 @@ def test_simulation_leads_with_sites_and_the_command_reproduces_them(tmp_path):
     target = tmp_path / "acute"
     arguments = ["personalize", str(results.folder), str(target), "--client", "acute"]
     assert CliRunner().invoke(app, arguments, catch_exceptions=False).exit_code == 0
-    test = load_dataset(folder.client(list(result.clients).index("acute")) / "test.jsonl")
-    risks = fedkd.load_student(target).output_probabilities(test["inputs"])[:, 1]
-    assert brier_score_loss(test["label"], risks) == pytest.approx(acute["personalized"], abs=1e-5)
+    test = Samples.read(folder.client(list(result.clients).index("acute")) / "test.jsonl")
+    risks = fedkd.load_student(target).output_probabilities(test.inputs)[:, 1]
+    assert brier_score_loss(test.label, risks) == pytest.approx(acute["personalized"], abs=1e-5)
     with raises(DataError, key="--client", value="nobody"):
         find_client(results.folder, "nobody", None)
     with raises(DataError, key="TARGET"):

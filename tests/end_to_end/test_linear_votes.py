@@ -1,7 +1,5 @@
 """Whole runs of linear votes on a tiny frozen encoder, and the advice that leads to them."""
 
-from dataclasses import replace
-
 import dp_accounting
 import numpy as np
 import pytest
@@ -13,11 +11,11 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.review import describe_plan
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
 from fedkd.app.run.task_type import make_plan
+from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.errors import ModelError, PolicyError
 from fedkd.federation.privacy.accountant import compute_epsilon
 from fedkd.federation.privacy.budget import open_budget
-from fedkd.federation.releases.statistic import PrivateData
 from fedkd.results.seed_result import read_result
 from tests.app.deploy.jobs import details, run_job, submit
 from tests.app.deploy.reviews import configure, deploy_reviews, reviews
@@ -88,8 +86,8 @@ def test_no_inputs_let_one_record_change_a_sum_by_more_than_its_bound(finished, 
 
     values = {}
     monkeypatch.setattr("clients.site.load_input", hostile)
-    data = PrivateData(texts, np.arange(12) % 2, client.config.teacher)
-    neighbors = [replace(data, inputs=texts[i:], labels=data.labels[i:]) for i in range(5)]
+    data = Samples.of(texts, np.arange(12) % 2)
+    neighbors = [data.select(range(i, 12)) for i in range(5)]
     for step in client.schedule.kinds.values():
         sums = list(map(LocalSite(client, step).clipped_sum, neighbors))
         whole = sums[0]

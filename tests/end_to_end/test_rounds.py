@@ -15,8 +15,8 @@ from fedkd.app.report.history import read_history
 from fedkd.app.report.page import write_report
 from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.run.task_type import make_plan
+from fedkd.data.samples import Samples
 from fedkd.data.split.server_data import ServerDataset
-from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, ScenarioError
 from fedkd.federation.privacy.accountant import PrivacyEvent, compute_epsilon
 from fedkd.federation.privacy.guarantee import guarantees_by_client
@@ -196,10 +196,10 @@ def test_rounds_match_reference_fedmd_implementation(tmp_path, monkeypatch):
     clients = []
     for index, name in enumerate(read_json(folder.root / "federation.json")["clients"]):
         client_dir = folder.client(index)
-        rows = load_dataset(client_dir / "private.jsonl")
+        rows = Samples.read(client_dir / "private.jsonl")
         teacher = saved_classifier.load_classifier(client_dir / "teacher")
-        vectors = torch.from_numpy(teacher.embed(rows["inputs"]))
-        clients.append(ReferenceClient(name, teacher.module, vectors, torch.tensor(rows["label"])))
+        vectors = torch.from_numpy(teacher.embed(rows.inputs))
+        clients.append(ReferenceClient(name, teacher.module, vectors, torch.tensor(rows.label)))
     public = torch.from_numpy(teacher.embed(folder.public_inputs("transfer")))
     fedmd(clients, public, [sent[1], sent[2]], seed=0, epochs=2, lr=0.005)
     for index, client in enumerate(clients):

@@ -175,7 +175,7 @@ def test_check_forecasts_the_words_that_a_higher_threshold_withholds(tmp_path):
 @pytest.mark.parametrize(("minimum", "threshold"), [(1, 3), (RAISED, RAISED)])
 def test_audit_attacks_the_statistics_with_the_same_threshold(tmp_path, minimum, threshold):
     client = load_client(prepare_run(review_scenario(tmp_path, minimum), 0).client(0))
-    train = Samples.of(**client.load_private_data("private"))
+    train = client.load_private_data("private")
     # The attacker's own texts put every name into the vocabulary.
     known = Samples.of(Texts(f"{' '.join(PEOPLE)} {row}" for row in range(3)), np.zeros(3, int))
     nobody = np.arange(0)

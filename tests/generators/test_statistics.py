@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from fedkd.data.samples import Samples
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.policy import check_statistics
@@ -28,11 +29,11 @@ def declare(kind, **changes):
 
 
 def test_client_rebuilds_the_kind_and_adds_noise_by_default(case, monkeypatch):
-    monkeypatch.setattr(generators, "frozen_features", lambda *arguments: arguments[2])
+    monkeypatch.setattr(generators, "frozen_features", lambda *_: case.inputs[:12])
     statistic, query = declare(case.kind, perturbation=0)
     assert statistic.generator_kind(query) == case.kind
     assert statistic.sent_sensitivity(query) == SENSITIVITY  # Half a million samples fit in int32.
-    few = (case.inputs[np.arange(12)], case.labels[:12], None)
+    few = (Samples.of(case.inputs[np.arange(12)], case.labels[:12]), None)
     exact = statistic.compute(PrivateData(*few, perturbation=None), query)
     noisy = statistic.compute(PrivateData(*few), query)
     assert all((noisy[name] != exact[name]).any() for name in exact if exact[name].size > 1)
@@ -48,7 +49,7 @@ def test_invalid_plan_is_refused(case, value):
 
 def test_vocabulary_has_only_words_of_three_people():
     texts = ["Rare common", "rare, common", "rare", "common"]
-    data = PrivateData(texts, np.zeros(4, int), None, groups=["ann", "bob", "bob", "cy"])
+    data = PrivateData(Samples.of(texts, np.zeros(4, int), ["ann", "bob", "bob", "cy"]), None)
     arrays = WORDS.compute(data, WORDS_QUERY)
     WORDS.check(arrays, WORDS_QUERY, 4)
     assert SKETCH.decode(arrays["sketch"]) == ({"common": 1}, True)

@@ -7,6 +7,7 @@ import pytest
 
 import fedkd
 from fedkd._utils.files import read_json, write_json
+from fedkd.data.samples import Samples
 from fedkd.data.types.array import Arrays
 from fedkd.errors import FedkdError
 from fedkd.models.safe_load import architecture_hash
@@ -41,7 +42,9 @@ def test_batch_size_bounds_trials_training_and_a_loaded_model(options, tmp_path)
     loaded = load_classifier(tmp_path)
     embeddings.embed(loaded, MANY)
     trainer.predict_proba(loaded, MANY, batch_size=100)  # as a frozen teacher
-    AnchoredTask(MANY, Arrays(X), Y, share=1.0, seed=0).teach_from_student(loaded, settings)
+    AnchoredTask(MANY, Samples.of(Arrays(X), Y), share=1.0, seed=0).teach_from_student(
+        loaded, settings
+    )
 
 
 def test_teachers_batch_size_bounds_the_student_that_it_receives():

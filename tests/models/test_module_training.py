@@ -25,7 +25,7 @@ from fedkd.models.training.optimizer import ProximalSGD
 from tests.errors import raises
 from tests.models.own_modules import FrozenNorm, KeptInEval, Net, X, Y, built, settings_of
 
-TASK = AnchoredTask(Arrays(X), Arrays(X), Y, share=1.0, seed=0)
+TASK = AnchoredTask(Arrays(X), Samples.of(Arrays(X), Y), share=1.0, seed=0)
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +42,9 @@ def changed_by_training(factory, loop="fit"):
     if loop == "anchored":
         TASK.teach_from_student(model, settings)
     elif loop == "fedavg":
-        baseline = FedAvgTrainer(model, settings, Samples(Arrays(X), Y, tuple("abbb" * 10)), 0)
+        baseline = FedAvgTrainer(
+            model, settings, Samples.of(Arrays(X), Y, domain=tuple("abbb" * 10)), 0
+        )
         list(baseline.rounds(BaselineConfig(name="fedavg", num_rounds=1), 0.1))
     else:
         trainer.fit(model, Arrays(X), trainer.hard_label_loss(Y), settings, seed=0)

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from fedkd.data.samples import Samples
 from fedkd.data.types.text import TextPairs
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.releases.generators import declare_statistic
@@ -96,7 +97,7 @@ def test_class_of_one_premise_is_one_person_unless_dp_protects_it():
 
     def counts(perturbation, groups=()):
         teacher = ModelSpec(model="bow")
-        data = PrivateData(pairs, labels, teacher, groups=groups, perturbation=perturbation)
+        data = PrivateData(Samples.of(pairs, labels, groups), teacher, perturbation=perturbation)
         return statistic.compute(data, query)["counts"].tolist()
 
     source = Perturbation(b"key")

@@ -8,7 +8,7 @@ from fedkd.app.deploy import enrollment
 from fedkd.app.deploy.approval.classes import unknown_classes
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.scheduler import Scheduler
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.errors import DeployError
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.federation.run_directory import RunDirectory
@@ -75,4 +75,4 @@ def test_confirmed_sizes_let_smaller_clients_join(name, copied, is_confirmed):
 def test_child_keeps_the_test_samples_of_absent_sites(release, name, stored):
     run = RunDirectory(stored("updates") / name)
     assert_contains(archives.lineage(run), expected(release, "updates")["children"][name])
-    assert len(load_dataset(run.parent_test)["label"]) == 48  # a fifth of two sites of 120
+    assert len(Samples.read(run.parent_test).label) == 48  # a fifth of two sites of 120

@@ -27,7 +27,7 @@ from fedkd.attacks.queries import TeacherOutputs, chosen_query_scores, word_prob
 from fedkd.attacks.statistics import statistic_scores
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import load_dataset, write_dataset
+from fedkd.data.types.storage import write_dataset
 from fedkd.data.types.text import Texts
 from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.privacy.config import PrivacyPolicy
@@ -186,8 +186,8 @@ class _Attacker:
     @cached_property
     def _client_data(self) -> list[Samples]:
         """The training sets of the attacked client and of its peers."""
-        peers = (load_dataset(peer / "private.jsonl") for peer in self.job.peers)
-        return [self.trial.train, *(Samples.of(**data) for data in peers)]
+        peers = (Samples.read(peer / "private.jsonl") for peer in self.job.peers)
+        return [self.trial.train, *peers]
 
     def _plan_statistic(self, name: str) -> PlannedStatistic:
         job = self.job

@@ -16,7 +16,6 @@ from fedkd.app.engines.apps import import_app_module
 from fedkd.data.samples import Samples
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import load_dataset
 from fedkd.federation.privacy.secure_aggregation.masking import AGGREGATE_NAME
 from fedkd.federation.protocol.encoding import decode
 from fedkd.federation.run_directory import RunDirectory
@@ -70,11 +69,11 @@ def collect_attack_inputs(
     """
     transfer = folder.public_inputs("transfer")
     probe = import_app_module(PROBE_MODULE)
-    private = {c: Samples.of(**load_dataset(p / "private.jsonl")) for c, p in client_dirs.items()}
+    private = {c: Samples.read(p / "private.jsonl") for c, p in client_dirs.items()}
     sizes = list(map(len, private.values()))
     sets = {}
     for client, path in client_dirs.items():
-        test = Samples.of(**load_dataset(path / "test.jsonl", missing_ok=True))
+        test = Samples.read(path / "test.jsonl", missing_ok=True)
         unseen = probe.validation_indices(path)
         sets[client] = sample_challenge_set(
             private[client],
@@ -176,11 +175,11 @@ def probe_anchored(
     """
     probe = import_app_module(PROBE_MODULE)
     client = probe.load_latest_client(start)
-    private, labels = probe.pooled_data(folders, settings)
+    private = probe.pooled_data(folders, settings)
     probe.ClassifierClient(client).train()
     model = load_for_training(client.round_dir / "teacher", settings, client.public_cache_dir)
     for index in range(num_rounds):
-        task = AnchoredTask(queries, private, labels, 1.0, client.config.seed + index, temperature)
+        task = AnchoredTask(queries, private, 1.0, client.config.seed + index, temperature)
         task.teach_from_student(model, settings)
     return predict_proba(model, inputs)
 
@@ -206,9 +205,9 @@ def probe_correction(
     client = probe.load_latest_client(start)
     settings = parse_teacher(client.config.teacher, "teacher")
     assert isinstance(settings, TrainableModel | EstimatorModel), "others decline the rounds"
-    private, labels = probe.pooled_data(folders, settings)
+    private = probe.pooled_data(folders, settings)
     student = probe.ClassifierClient(client).teacher()
-    offsets = np.concatenate([finite_logits(student, part) for part in (queries, private)])
-    task = AnchoredTask(queries, private, labels, 1.0, client.config.seed, temperature)
+    offsets = np.concatenate([finite_logits(student, part) for part in (queries, private.inputs)])
+    task = AnchoredTask(queries, private, 1.0, client.config.seed, temperature)
     probs = task.teach_correction(offsets, settings, client.cache_dir) ** temperature
     return np.asarray(probs / probs.sum(axis=1, keepdims=True))

@@ -14,7 +14,6 @@ from fedkd.app.audit.trials import MIN_CANDIDATES, Scores, simulated_trial
 from fedkd.app.run.runner import start_workers
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples
-from fedkd.data.types.storage import load_dataset
 from fedkd.errors import Notice
 from fedkd.federation.client_config import read_client_config
 from fedkd.federation.privacy.config import PrivacyPolicy, get_mechanism
@@ -83,7 +82,7 @@ def attack_clients(
 
 
 def _load(client: Path, part: str) -> Samples:
-    return Samples.of(**load_dataset(client / f"{part}.jsonl", missing_ok=True))
+    return Samples.read(client / f"{part}.jsonl", missing_ok=True)
 
 
 def _client_audit(

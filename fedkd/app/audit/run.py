@@ -41,7 +41,7 @@ from fedkd.attacks.canary import CANARY_NOTE, audit_canaries
 from fedkd.attacks.embeddings import compare_embeddings
 from fedkd.attacks.label_distribution import infer_label_distributions
 from fedkd.attacks.scoring import AttackResult
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.errors import AuditError, DataError, Notice
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.privacy.guarantee import guarantees_by_client
@@ -341,7 +341,7 @@ def attack_embeddings(
 
 
 def _embed(client: Path, part: str) -> Float64Array:
-    inputs = load_dataset(client / f"{part}.jsonl", missing_ok=True)["inputs"][:MAX_SAMPLES]
+    inputs = Samples.read(client / f"{part}.jsonl", missing_ok=True).inputs[:MAX_SAMPLES]
     if not inputs:
         return np.empty((0, 1))
     vectors: Float64Array = import_app_module(PROBE_MODULE).probe_embeddings(client, inputs)

@@ -1,6 +1,6 @@
 """Train a baseline on true labels, and on a table choose its model by validation."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
@@ -11,7 +11,6 @@ from fedkd.columns.cells import Coded
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.split.keys import split_keys
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.intervals import NORMAL_QUANTILE
@@ -29,9 +28,9 @@ from fedkd.models.training import trainer
 
 def read_private_data(folder: RunDirectory, num_clients: int) -> Samples:
     """Read all simulated clients' training samples. The domain is the client index."""
-    parts = [load_dataset(folder.client(index) / "private.jsonl") for index in range(num_clients)]
-    owners = tuple(chain.from_iterable([str(i)] * len(p["label"]) for i, p in enumerate(parts)))
-    pooled = replace(concat_datasets(Samples.of(**part) for part in parts), domain=owners)
+    parts = [Samples.read(folder.client(index) / "private.jsonl") for index in range(num_clients)]
+    owners = tuple(chain.from_iterable([str(i)] * len(p) for i, p in enumerate(parts)))
+    pooled = concat_datasets(parts).with_columns(domain=owners)
     del parts
     # Sorted, so that the student does not depend on the order of the clients.
     if isinstance(pooled.inputs, TableRows):

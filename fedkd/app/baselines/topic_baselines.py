@@ -14,7 +14,7 @@ import numpy as np
 from fedkd._utils.seeds import derive_seed
 from fedkd.app.prepare.topic_data import topic_algorithm
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import TOPIC_MODEL, Task, run_tasks
 from fedkd.models.determinism import single_thread
@@ -95,9 +95,9 @@ def _private_documents(
 ) -> Documents:
     """Return the training documents of one ``site`` or, with None, of all, as each reads them."""
     indices = range(len(folder.read_manifest().clients)) if site is None else [site]
-    datasets = (load_dataset(folder.client(index) / "private.jsonl") for index in indices)
+    datasets = (Samples.read(folder.client(index) / "private.jsonl") for index in indices)
     read = partial(Documents.read, settings=scenario.topics.preprocessing)
-    parts = [read(data["inputs"], people=data.get("group", ())) for data in datasets]
+    parts = [read(data.inputs, people=data.group) for data in datasets]
     return Documents.concat(parts)
 
 

@@ -21,7 +21,7 @@ from fedkd.app.run.task_type import get_task
 from fedkd.app.scenario.bound import lacks_bound_choice
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
 from fedkd.app.scenario.load import read_scenario
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import PolicyError
 from fedkd.federation.algorithm import AlgorithmSpec
@@ -92,9 +92,9 @@ def imitate_client(folder: Path, scenario: AnyScenario, run: RunDirectory, index
 
 def _write_documents(folder: Path, source: Path, words_column: str | None) -> str:
     """Save a simulated client's documents in a format that keeps any preprocessed words."""
-    dataset = load_dataset(source / "private.jsonl")
-    inputs = dataset["inputs"]
-    columns = {"text": list(inputs), "group": dataset.get("group")}
+    dataset = Samples.read(source / "private.jsonl")
+    inputs = dataset.inputs
+    columns = {"text": list(inputs), "group": dataset.group}
     if words_column:
         columns |= {"text": [text for text, _ in inputs], words_column: [row for _, row in inputs]}
     elif isinstance(inputs, TextPairs):

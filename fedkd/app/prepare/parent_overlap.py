@@ -20,12 +20,12 @@ from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.app.prepare.parent import SavedParent
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.samples import Samples
+from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.data.split.holdout import NEW, NO_UNSEEN_SAMPLES, SEEN, TESTED
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
+from fedkd.data.types.storage import fingerprint
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import DataError, FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
@@ -95,7 +95,7 @@ class Lineage:
             return
         run = self.parent.run
         assert run is not None, "its generations are known"
-        earlier = [load_dataset(file)["inputs"] for file in run.clients.glob("*/private.jsonl")]
+        earlier = [Samples.read(file).inputs for file in run.clients.glob("*/private.jsonl")]
         for names in sorted(emptied - {_empty_columns(rows, spec) for rows in earlier}):
             schema = to_data_schema(spec.schema)
             kept = schema.select(name for name in schema.names if name not in names)
@@ -198,14 +198,12 @@ def keep_test_samples(parent: SavedParent, federation: FederatedData, run: RunDi
         is_new = np.array([key not in keys for key in inputs.content_keys()])
         if data.group:
             is_new &= [person not in people for person in data.group]
-        part = replace(data, inputs=inputs, label=classes[data.label])
+        part = Samples(inputs, {**data.columns, "label": classes[data.label]})
         parts.append(part.select(np.flatnonzero(is_new)))
     if parts := list(filter(len, parts)):
-        inputs = parts[0].inputs.concat([part.inputs for part in parts[1:]])
-        columns = {"label": np.concatenate([part.label for part in parts]).tolist()}
-        if all(part.group for part in parts):
-            columns["group"] = [person for part in parts for person in part.group]
-        write_dataset(run.parent_test, inputs, **columns)
+        joined = concat_datasets(parts)
+        has_groups = all(part.group for part in parts)
+        (joined if has_groups else joined.with_columns(group=())).write(run.parent_test)
 
 
 def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
@@ -218,7 +216,7 @@ def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
     for index in range(len(run.read_manifest().clients)):
         if not (file := run.client(index) / "test.jsonl").is_file():
             continue
-        data = Samples.of(**load_dataset(file))
+        data = Samples.read(file)
         rows = np.arange(len(data))
         if is_seen is not None:
             rows = rows[~is_seen[start + rows]]
@@ -226,7 +224,7 @@ def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
         if len(rows):
             yield data.select(rows)
     if run.parent_test.is_file():
-        yield Samples.of(**load_dataset(run.parent_test))
+        yield Samples.read(run.parent_test)
 
 
 def _describe_generations(
@@ -253,11 +251,11 @@ def _describe_generation(
     found: dict[str, set[str]] = {kind: set() for kind in _KINDS}
     copies: Counter[str] = Counter()
     for file in (*files, *sorted(run.server.glob("*.jsonl"))):
-        data = load_dataset(file)
-        is_held_out = np.zeros(len(data["inputs"]), bool)
+        data = Samples.read(file)
+        is_held_out = np.zeros(len(data), bool)
         if finds_validation and file in files:
             _mark_held_out(file.parent, is_held_out)
-        samples = _identify(data["inputs"], data.get("group", ()), spec, copies)
+        samples = _identify(data.inputs, data.group, spec, copies)
         for names, is_spared in zip(samples, is_held_out, strict=True):
             found["used"].update(names)
             found["trained"].update(() if is_spared else names)

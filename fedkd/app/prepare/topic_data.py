@@ -115,7 +115,7 @@ def split_corpus(scenario: TopicScenario, seed: int) -> CorpusSplit:
     if data.has_source:
         corpus = load_corpus(data.source, data, topics, seed)
     # A partition needs a class for every document.
-    samples = replace(corpus.samples, label=np.maximum(corpus.samples.label, 0))
+    samples = corpus.samples.with_columns(label=np.maximum(corpus.samples.label, 0))
     generator = make_rng(seed, "", 0, "public documents")
     test = _test_indices(corpus, data.test_size, generator)
     warnings = list(corpus.warnings)

@@ -9,8 +9,9 @@ from pathlib import Path
 from fedkd._utils.files import write_json
 from fedkd._utils.model_records import read_record
 from fedkd._utils.seeds import make_rng
+from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import decode_inputs, encode_inputs, load_dataset
+from fedkd.data.types.storage import decode_inputs, encode_inputs
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.serialization import REPLAY_FILE
 
@@ -22,7 +23,7 @@ _NUM_MEASURED = 100
 def run_samples(run: RunDirectory) -> Inputs | None:
     """Return the samples on which a run's student was distilled, and any that it replayed."""
     files = run.memory, run.public / "transfer.jsonl"
-    return next((load_dataset(file)["inputs"] for file in files if file.is_file()), None)
+    return next((Samples.read(file).inputs for file in files if file.is_file()), None)
 
 
 def write_replay_samples(run: RunDirectory, student: Path) -> None:

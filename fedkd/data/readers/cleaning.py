@@ -19,7 +19,7 @@ from fedkd.columns.people import MIN_COUNT
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.images import apply_image_schema
 from fedkd.data.readers.tables import INPUT_ROLE, TIED_VOTES, ColumnNames, RawTable, Table
-from fedkd.data.samples import MAX_LISTED, format_truncated
+from fedkd.data.samples import MAX_LISTED, format_truncated, select_rows
 from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.schema.cells import NamedNumber, is_missing, strip_limit
 from fedkd.data.types import get_input_type
@@ -127,8 +127,8 @@ def clean_tables(
             if declared and problems:
                 hint = "Check the declared classes, such as in a labels.json beside the data."
             raise DataError(message, file=origins[split], code="empty_file", hint=hint)
-        if columns.bins and table.target is not None:
-            warnings += _find_outside_bins(table.target, columns.bins, table.origin)
+        if columns.bins and (target := table.samples.target) is not None:
+            warnings += _find_outside_bins(target, columns.bins, table.origin)
     tables, inferred = apply_image_schema(tables, columns)
     skipped = (text for table in raw.values() for text in table.warnings)
     return tables, (*warnings, *doubts, *skipped, *inferred)
@@ -346,7 +346,14 @@ def _clean(
                 errors[row] = unknown if label else TIED_VOTES
             elif isinstance(cell, list) and len(cell) > 1:
                 errors[row] = "several labels, which need a reduction as in examples/multi_label.py"
-    groups = _column(raw.values.get("group", ()), "group", origin, to_class_name)
+    annotations: dict[str, Any] = {
+        role: _column(cells, role, origin, to_class_name)
+        for role, cells in raw.values.items()
+        if role not in ("text", "label") and not role.startswith(INPUT_ROLE)
+    }
+    if target is not None:
+        annotations["target"] = target
+    groups = annotations.get("group", ())
     for row in compress(range(len(groups)), map({"", *NA_MARKERS}.__contains__, groups)):
         errors.setdefault(row, "no ID in the group column")
     is_valid = np.ones(len(raw), bool)
@@ -355,16 +362,13 @@ def _clean(
     invalid = defaultdict(list)
     for row in sorted(errors):
         invalid[errors[row]].append(row + 1)
-    domains = _column(raw.values.get("domain", ()), "domain", origin, to_class_name)
     table = Table(
         origin=origin,
         inputs=raw.inputs[valid] if invalid else raw.inputs,
         label=None if labels is None else tuple(labels.apply(names.get)[valid].tolist()),
-        domain=tuple(compress(domains, is_valid)) if domains else ("",) * len(valid),
         row_numbers=tuple((valid + 1).tolist()) if invalid else range(1, len(raw) + 1),
         columns=raw.columns,
-        group=tuple(compress(groups, is_valid)),
-        target=None if target is None else target[valid],
+        annotations=select_rows(annotations, valid),
     )
     return table, invalid
 

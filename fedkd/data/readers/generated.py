@@ -50,7 +50,8 @@ def _generate(seed: int) -> tuple[dict[str, Table], dict[str, tuple[float, ...]]
         text, label, domain = zip(*islice(samples, size), strict=True)
         rows = tuple(range(1, size + 1))
         names = ("text", "label", "domain")
-        tables[split] = Table(f"generated:moods {split}", Texts(text), label, domain, rows, names)
+        origin = f"generated:moods {split}"
+        tables[split] = Table(origin, Texts(text), label, rows, names, {"domain": domain})
     coordinates = {name: tuple(point) for name, point in grammar["coordinates"].items()}
     return tables, coordinates
 

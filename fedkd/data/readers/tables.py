@@ -10,10 +10,11 @@ from typing import Any, Literal, Self
 
 from numpy import float64
 
-from fedkd._utils.arrays import Float64Array, GenericArray
+from fedkd._utils.arrays import GenericArray
 from fedkd.columns.names import column_key, column_name, name_columns
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import ReaderConfig
+from fedkd.data.samples import Columns, Samples
 from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
@@ -314,18 +315,29 @@ class Table:
         origin: Name of the file or split to show in messages.
         inputs: The sample in each row.
         label: Class name of each row ("" if unlabeled), or None without a label column.
-        domain: Domain of each row, or "" if it has none.
         row_numbers: One-based row numbers in the file, excluding the header, for messages.
         columns: All column names of the source.
-        group: Group of each row, or empty without a group column.
-        target: The unbinned values of a continuous target, shape (num_rows,).
+        annotations: The other selected columns by role, which become those of its ``Samples``.
     """
 
     origin: str
     inputs: Inputs
     label: tuple[str, ...] | None
-    domain: tuple[str, ...]
     row_numbers: Sequence[int]
     columns: tuple[str, ...] = ()
-    group: tuple[str, ...] = ()
-    target: Float64Array | None = None
+    annotations: Columns = field(default_factory=dict)
+
+    @property
+    def samples(self) -> Samples:
+        """The rows without their labels, which are still names."""
+        return Samples(self.inputs, self.annotations)
+
+    @property
+    def domain(self) -> tuple[str, ...]:
+        """The domain of each row, or "" if it has none."""
+        return self.samples.domain
+
+    @property
+    def group(self) -> tuple[str, ...]:
+        """The group of each row, or () without a group column."""
+        return self.samples.group

@@ -78,9 +78,9 @@ def generate_vectors(name: str, columns: ColumnNames, seed: int) -> dict[str, Ta
             origin=f"{SOURCES[name]} {split}",
             inputs=_as_inputs(rows[part], name),
             label=tuple(names[subclass % len(names)] for subclass in split_subclasses),
-            domain=tuple(map(str, split_subclasses)),
             row_numbers=tuple(range(1, size + 1)),
             columns=("label", "domain"),
+            annotations={"domain": tuple(map(str, split_subclasses))},
         )
         start += size
     return tables

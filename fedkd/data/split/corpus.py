@@ -72,7 +72,7 @@ class Corpus:
         """
         test = self.splits["test"]
         trained = set(self.splits["train"].group)
-        return replace(test, group=tuple(_TESTED if g in trained else g for g in test.group))
+        return test.with_columns(group=tuple(_TESTED if g in trained else g for g in test.group))
 
 
 def load_corpus(
@@ -219,7 +219,7 @@ def load_unlabeled(
         table = content.tables["train"]
         _refuse_misread_cells(table.inputs, table.origin, data)
         spec = spec or _input_spec(table.inputs, data)
-        samples = Samples.of(spec.conform(table.inputs, table.origin), group=table.group)
+        samples = Samples(spec.conform(table.inputs, table.origin), table.annotations)
         parts.append(samples.with_record_keys())
         warnings += content.warnings
         warnings += quality_checks.find_missing_value_markers([content], data.label_column)
@@ -394,9 +394,9 @@ def _to_datasets(
     splits = {}
     for split, table in source.tables.items():
         label = np.fromiter(map(index.get, table.label or (), repeat(-1)), np.int64)
-        domain = (source.name,) * len(label) if data.domain_column == "source" else table.domain
-        inputs = spec.conform(table.inputs, table.origin)
-        samples = Samples(inputs, label, domain, table.group, target=table.target)
+        samples = Samples.of(spec.conform(table.inputs, table.origin), label, **table.annotations)
+        if data.domain_column == "source":
+            samples = samples.with_columns(domain=(source.name,) * len(label))
         splits[split] = samples.with_record_keys()
         if (label < 0).any():
             splits[split] = splits[split].select(np.flatnonzero(label >= 0))

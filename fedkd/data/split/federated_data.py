@@ -305,7 +305,7 @@ def _select(keys: tuple[str, ...], rows: Int64Array) -> tuple[str, ...]:
 def _shift_labels(client: ClientDataset, shift: int, num_classes: int) -> ClientDataset:
     """Move a client's training labels by ``shift`` classes, as a biased rater would."""
     label = (client.train.label + shift).clip(0, num_classes - 1)
-    return replace(client, train=replace(client.train, label=label))
+    return replace(client, train=client.train.with_columns(label=label))
 
 
 def _group_by_site(corpus: Corpus, data: DataConfig) -> dict[str, Samples]:
@@ -364,7 +364,7 @@ def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
         trained = set(zip(private.group, private.record_keys, strict=True))
         count = sum(record in trained for record in zip(test.group, test.record_keys, strict=True))
     else:
-        is_shared = test.overlaps(replace(private, group=()))
+        is_shared = test.overlaps(private.with_columns(group=()))
         if is_shared.any():
             is_shared &= ~find_coincidences([test, private])[: len(test)]
         count = int(is_shared.sum())

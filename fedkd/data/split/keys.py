@@ -114,7 +114,7 @@ def group_copies(parts: Sequence[Samples], records: Sequence[str]) -> Int64Array
     samples = list(chain.from_iterable(part.inputs for part in parts))
     sides = zip(*samples, strict=True) if isinstance(parts[0].inputs, TextPairs) else [samples]
     label = np.concatenate([part.label for part in parts])
-    names = [(i, d) for i, part in enumerate(parts) for d in part.domain or ("",) * len(part)]
+    names = [(i, d) for i, part in enumerate(parts) for d in part.domain]
     site = factorize(names)[1].astype(np.int64)
     near = np.zeros(len(samples), np.int64)
     for texts in sides:
@@ -124,7 +124,7 @@ def group_copies(parts: Sequence[Samples], records: Sequence[str]) -> Int64Array
 
 def site_rows(samples: Samples) -> list[Int64Array]:
     """Return the ascending indices of each domain's samples."""
-    codes = factorize(samples.domain or ("",) * len(samples))[1]
+    codes = factorize(samples.domain)[1]
     return np.split(np.argsort(codes, kind="stable"), np.bincount(codes).cumsum()[:-1])
 
 

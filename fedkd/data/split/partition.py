@@ -8,7 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
@@ -92,7 +92,7 @@ def _one_per_group(samples: Samples, seed: int, *, by_domain: bool) -> tuple[Sam
     codes = encode_groups(keys)
     order = hash_order(samples, seed, "representative")
     chosen = order[np.unique(codes[order], return_index=True)[1]]
-    return replace(samples, record=keys).select(chosen), codes
+    return samples.with_columns(record=keys).select(chosen), codes
 
 
 def _partition_samples(

@@ -13,7 +13,6 @@ from fedkd.data.split.corpus import Corpus, load_labeled
 from fedkd.data.split.transfer import TransferSplit, unique_indices, whole_groups
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
-from fedkd.data.types.storage import load_dataset
 from fedkd.errors import DataError, Notice
 
 VALIDATION_FRACTION = 0.25
@@ -44,8 +43,7 @@ class ServerDataset:
     @classmethod
     def read(cls, folder: Path) -> ServerDataset:
         """Load a dataset saved with :meth:`write`."""
-        splits = (load_dataset(folder / f"{name}.jsonl") for name in ("train", "validation"))
-        return cls(*(Samples.of(**split) for split in splits))
+        return cls(Samples.read(folder / "train.jsonl"), Samples.read(folder / "validation.jsonl"))
 
 
 @dataclass(frozen=True)

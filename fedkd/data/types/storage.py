@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any, NotRequired, TypedDict
+from typing import IO, Any
 
 import numpy as np
 
@@ -35,18 +35,8 @@ _MIN_ARROW_BYTES = 2**16  # Python parses a smaller file before Arrow has starte
 _MIN_CACHED_BYTES = 2**20
 _MAX_CACHED_BYTES = 2**27
 _TABLE_HEADER = b"coded table".ljust(_HEADER_SIZE)
+_ARROW_TYPES = {bool: "bool", int: "int64", float: "float64", str: "string"}
 _WORD = 8  # bytes of the header's length, and the alignment of the arrays
-
-
-class StoredDataset(TypedDict):
-    """Samples and their class indices. The list of labels is empty for a public set.
-
-    ``group`` has the ID of each sample's person if the data has a group column.
-    """
-
-    inputs: Inputs
-    label: list[int]
-    group: NotRequired[list[str]]
 
 
 def write_dataset(
@@ -78,8 +68,8 @@ def write_dataset(
     write_rows(path, {"text" if is_text else "key": keys or inputs.content_keys(), **columns})
 
 
-def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
-    """Read a dataset. It is empty if the file is missing and ``missing_ok`` is set."""
+def load_dataset(path: Path, *, missing_ok: bool = False) -> dict[str, Any]:
+    """Read the "inputs" and all other columns. With ``missing_ok``, a missing file has no rows."""
     rows = _read_annotations(path) or read_rows(path, missing_ok=missing_ok)
     binary = path.with_suffix(INPUTS_SUFFIX)
     inputs: Inputs = Texts(rows.get("text", ()))
@@ -87,34 +77,30 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> StoredDataset:
         buffer = memoryview(MappedFile(binary))
         is_coded = buffer[:_HEADER_SIZE] == _TABLE_HEADER
         inputs = _read_table(buffer[_HEADER_SIZE:]) if is_coded else _parse(buffer)
-    dataset: StoredDataset = {"inputs": inputs, "label": rows.get("label", [])}
-    if "group" in rows:
-        dataset["group"] = rows["group"]
-    return dataset
+    return {"inputs": inputs} | {name: rows[name] for name in rows if name not in ("text", "key")}
 
 
-def _read_annotations(path: Path) -> dict[str, list[Any]] | None:
+def _read_annotations(path: Path) -> dict[str, Any] | None:
     """Read a large file of keys with Arrow, leaving the keys out. Return None for any other."""
     with suppress(OSError, ValueError), path.open("rb") as file:  # `read_rows` reports damage.
-        names = tuple(json.loads(file.readline()))
+        first = dict(json.loads(file.readline()))
+        types = {name: _ARROW_TYPES.get(type(value), "") for name, value in first.items()}
         stat = path.stat()
-        if "key" in names and stat.st_size > _MIN_ARROW_BYTES:
+        if types.pop("key", None) and all(types.values()) and stat.st_size > _MIN_ARROW_BYTES:
             version = stat.st_ino, stat.st_mtime_ns, stat.st_ctime_ns, stat.st_size
             # A small file can be rewritten within one tick of the file system's clock.
             parse = _cached_annotations if stat.st_size > _MIN_CACHED_BYTES else _parse_annotations
-            table = parse(path.absolute(), names, version)
+            table = parse(path.absolute(), tuple(types.items()), version)
             return {"key": []} | {n: table[n].to_numpy().tolist() for n in table.column_names}
     return None
 
 
-def _parse_annotations(path: Path, names: Sequence[str], version: object) -> Any:
-    """Return an Arrow table of any labels and groups. ``version`` is only a cache key."""
+def _parse_annotations(path: Path, types: Sequence[tuple[str, str]], version: object) -> Any:
+    """Return an Arrow table of the columns with these types. ``version`` is only a cache key."""
     import pyarrow as pa  # noqa: PLC0415  # slow import
     import pyarrow.json  # noqa: PLC0415
 
-    types = {"label": pa.int64(), "group": pa.string()}
-    schema = pa.schema({name: kind for name, kind in types.items() if name in names})
-    options = pyarrow.json.ParseOptions(schema, unexpected_field_behavior="ignore")
+    options = pyarrow.json.ParseOptions(pa.schema(types), unexpected_field_behavior="ignore")
     return pyarrow.json.read_json(path, pyarrow.json.ReadOptions(use_threads=False), options)
 
 

@@ -9,16 +9,13 @@ that norm. A person-level release is therefore record-level too, and the two kin
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import Any
 
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
-from fedkd.data.samples import encode_groups, hash_texts
-from fedkd.data.types import to_inputs
+from fedkd.data.samples import Samples, encode_groups, hash_texts
 from fedkd.errors import PolicyError
-from fedkd.federation.releases.statistic import PrivateData
+from fedkd.federation.releases.statistic import PREDICTIONS
 
 RECORDS_PER_PERSON = 4  # Even, so that none of several records has more than half of the weight.
 
@@ -45,7 +42,7 @@ def person_weights(groups: Sequence[str], num_samples: int) -> Float64Array:
 
 
 def sum_over_people(
-    compute: Callable[[PrivateData], Int64Array], data: PrivateData, sensitivity: float
+    compute: Callable[[Samples], Int64Array], data: Samples, sensitivity: float
 ) -> Int64Array:
     """Turn any statistic with a record-level sensitivity into one with that person-level one.
 
@@ -67,7 +64,7 @@ def sum_over_people(
     Raises:
         PolicyError: If ``data`` has no IDs, or the statistic has too many values to be rounded.
     """
-    total = compute(_select(data, _representative_rows(data)))
+    total = compute(data.select(_representative_rows(data)))
     weight = 1 - math.ceil(math.sqrt(total.size)) / sensitivity
     if weight <= 0:
         message = "A statistic of $value values is too large for person-level DP."
@@ -75,44 +72,26 @@ def sum_over_people(
     return np.asarray(np.rint(total * (weight / RECORDS_PER_PERSON)), np.int64)
 
 
-def shuffle_records(
-    inputs: Sequence[Any], labels: Sequence[int], groups: Sequence[str]
-) -> Int64Array:
-    """Return a permutation in which no two records' order depends on a third, shape (num_samples,).
-
-    Args:
-        inputs: The private samples.
-        labels: Their class indices.
-        groups: The ID of each sample's person.
-    """
+def shuffle_records(data: Samples) -> Int64Array:
+    """Return a permutation of the samples in which no two records' order depends on a third."""
     copies: Counter[tuple[str, int, str]] = Counter()
     keys = []
-    for record in zip(groups, labels, to_inputs(inputs).content_keys(), strict=True):
+    for record in zip(data.group, data.label.tolist(), data.inputs.content_keys(), strict=True):
         copies[record] += 1
         keys.append(repr((*record, copies[record])))
     return np.argsort(hash_texts(keys, 0, "records of a person"), kind="stable")
 
 
-def _representative_rows(data: PrivateData) -> Int64Array:
+def _representative_rows(data: Samples) -> Int64Array:
     """Return ``RECORDS_PER_PERSON`` row indices of each person, repeating those who have fewer."""
-    people = _encode_people(data.groups, len(data.labels))
+    people = _encode_people(data.group, len(data))
     order = np.arange(len(people))
-    if len(data.inputs):  # A student's test predictions come without inputs, and shuffled.
-        order = shuffle_records(data.inputs, data.labels.tolist(), data.groups)
+    if PREDICTIONS not in data.columns:  # Those come without their inputs, and already shuffled.
+        order = shuffle_records(data)
     by_person = order[np.argsort(people[order], kind="stable")]
     counts = np.bincount(people)[:, None]
     starts = np.cumsum(counts, axis=0) - counts
     return np.asarray(by_person[starts + np.arange(RECORDS_PER_PERSON) % counts].ravel())
-
-
-def _select(data: PrivateData, rows: Int64Array) -> PrivateData:
-    return replace(
-        data,
-        inputs=to_inputs(data.inputs)[rows] if len(data.inputs) else data.inputs,
-        labels=data.labels[rows],
-        groups=[data.groups[row] for row in rows.tolist()],
-        predictions=None if data.predictions is None else data.predictions[rows],
-    )
 
 
 def _encode_people(groups: Sequence[str], num_samples: int) -> Int64Array:

@@ -13,11 +13,12 @@ from typing import Any
 
 import numpy as np
 
+from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
-from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
+from fedkd.data.types.storage import fingerprint, write_dataset
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import PolicyError, ReleaseError, ScenarioError
@@ -58,7 +59,7 @@ class Template:
     @classmethod
     def read(cls, public_dir: Path) -> Template:
         """Load the template from a run's public files."""
-        inputs = load_dataset(public_dir / TEMPLATE_FILE)["inputs"]
+        inputs = Samples.read(public_dir / TEMPLATE_FILE).inputs
         return cls.of(inputs)
 
     def write(self, public_dir: Path) -> None:

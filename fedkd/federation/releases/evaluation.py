@@ -6,7 +6,7 @@ from typing import ClassVar, Literal
 from fedkd._utils.arrays import AnyArray
 from fedkd.federation.releases.base import Protections
 from fedkd.federation.releases.metric_noise import noisy_sums
-from fedkd.federation.releases.statistic import PrivateData, Query, Shapes, Statistic
+from fedkd.federation.releases.statistic import PREDICTIONS, PrivateData, Query, Shapes, Statistic
 from fedkd.generators.perturbation import COUNT_NOISE
 from fedkd.metrics.additive import SENSITIVITY, sum_shapes
 
@@ -38,5 +38,5 @@ class StudentEvaluation(Statistic):
 
     def compute(self, data: PrivateData, query: Query) -> Mapping[str, AnyArray]:
         """Sum over the test samples. Without DP, zero-mean noise hides small cells."""
-        assert data.predictions is not None, "clients pass their test set to this statistic"
-        return noisy_sums(data.predictions, data.labels, data.perturbation, data.groups)
+        probs = data.samples.columns[PREDICTIONS]
+        return noisy_sums(probs, data.labels, data.perturbation, data.groups)

@@ -18,7 +18,9 @@ import numpy as np
 from fedkd._utils.arrays import AnyArray, Float64Array, Int64Array
 from fedkd._utils.fixed_point import FIXED_POINT_NORM, scale_to_norm
 from fedkd.config import BaseConfig
+from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
+from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.releases.base import (
@@ -32,6 +34,7 @@ from fedkd.generators.base import GeneratorKind
 from fedkd.generators.perturbation import Perturbation
 from fedkd.models.spec import ModelSpec
 
+PREDICTIONS = "predictions"  # the column of a test set that has the student's probabilities
 STATISTIC_ROWS = (0, 1)  # A statistic is accounted as one query.
 Shapes = Mapping[str, tuple[int, ...]]
 
@@ -58,27 +61,35 @@ class PrivateData:
     """A client's training set, and what it needs to compute features.
 
     Attributes:
-        inputs: The private samples.
-        labels: Their class indices, shape (num_samples,).
+        samples: The private samples, with all their columns.
         teacher: The client's model settings.
         cache_dir: Directory for the features of private samples.
         public_cache_dir: Directory for the features of public samples.
-        groups: The ID of each sample's person, or () if each sample is another person.
         perturbation: The source of the noise that hides small cells, with the client's threshold
             for rare words, or None if DP noise will protect the values. By default, it has a
             random key.
-        predictions: Only for the student's evaluation, which is on the test set: its
-            probabilities, shape (num_samples, num_classes). For validation under DP, its logits.
     """
 
-    inputs: Sequence[Any]
-    labels: Int64Array
+    samples: Samples
     teacher: ModelSpec
     cache_dir: Path | None = None
     public_cache_dir: Path | None = None
-    groups: Sequence[str] = ()
     perturbation: Perturbation | None = field(default_factory=Perturbation)
-    predictions: Float64Array | None = None
+
+    @property
+    def inputs(self) -> Inputs:
+        """The samples' inputs."""
+        return self.samples.inputs
+
+    @property
+    def labels(self) -> Int64Array:
+        """Their class indices, shape (num_samples,)."""
+        return self.samples.label
+
+    @property
+    def groups(self) -> Sequence[str]:
+        """The ID of each sample's person, or () if each sample is another person."""
+        return self.samples.group
 
 
 class AdditiveRelease(BaseConfig, Declaration):

@@ -25,6 +25,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array, softmax
 from fedkd._utils.progress import track
 from fedkd._utils.seeds import derive_seed, make_rng
 from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
+from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.embedded import Embedded
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel, min_fine_tuning_steps
@@ -109,15 +110,13 @@ class AnchoredTask:
     Attributes:
         queries: The round's queries.
         private: The client's training samples, without rare features.
-        labels: Their class indices, shape (num_samples,).
         share: The client's fraction of the training samples of all clients in the round.
         seed: Seed for batches, dropout and any new weights.
         temperature: T, which softens both the anchor and the returned probabilities.
     """
 
     queries: Inputs
-    private: Inputs
-    labels: Int64Array
+    private: Samples
     share: float
     seed: int
     temperature: float = DEFAULT_TEMPERATURE
@@ -166,11 +165,12 @@ class AnchoredTask:
         if isinstance(settings, EstimatorModel):
             return self._newton_step(offsets, settings)
         is_embedded = isinstance(self.queries, Embedded)
+        private = self.private.inputs
         correction = settings.build(
             offsets.shape[1],
             seed=self.seed,
             public_inputs=self.queries,
-            fit_inputs=self.private if is_embedded else self.queries.concat([self.private]),
+            fit_inputs=private if is_embedded else self.queries.concat([private]),
             cache_dir=cache_dir,
         )
         layer = output_layer(correction.module)
@@ -197,7 +197,7 @@ class AnchoredTask:
         num_queries = len(self.queries)
         anchor = softmax(offsets[:num_queries], self.temperature)
         own = softmax(offsets[num_queries:])
-        one_hot = np.equal.outer(self.labels, np.arange(own.shape[1]))
+        one_hot = np.equal.outer(self.private.label, np.arange(own.shape[1]))
         residuals = np.concatenate([np.zeros_like(anchor), one_hot - own])
         probs = np.concatenate([anchor, own])
         curvature = probs * (1 - probs) + DAMPING
@@ -208,7 +208,7 @@ class AnchoredTask:
         columns = slice(1 if is_binary else None)
         responses = (residuals / curvature)[:, columns]
         step = settings.regress(
-            self.queries, self.private, responses, weights[:, columns], seed=self.seed
+            self.queries, self.private.inputs, responses, weights[:, columns], seed=self.seed
         )
         if is_binary:
             step = np.hstack([step, -step])
@@ -219,7 +219,7 @@ class AnchoredTask:
 
     def _featurize(self, model: Classifier) -> ModelInputs:
         """Return the model's inputs for the queries and then the private samples."""
-        private = self.private
+        private = self.private.inputs
         if isinstance(model, BowClassifier):  # It remembers both parts from earlier rounds.
             return model.featurize(self.queries).concat(model.featurize(private))
         if isinstance(self.queries, Embedded):
@@ -257,12 +257,12 @@ class AnchoredTask:
         ``anchor`` has the student's logits on the queries and then on the private samples, which
         get the part ``own`` of its weight. Their labels get ``weight``.
         """
-        counts = len(self.queries), len(self.labels)
+        counts = len(self.queries), len(self.private)
         weights = np.repeat([(1 - own) / (1 - private_fraction), own / private_fraction], counts)
         # Both cross-entropies are one sum, over the log-probabilities at T and at 1.
         targets = np.zeros((len(anchor), 2, anchor.shape[1]), np.float32)
         targets[:, 0] = self.temperature**2 * weights[:, None] * softmax(anchor, self.temperature)
-        targets[counts[0] + np.arange(counts[1]), 1, self.labels] = weight / private_fraction
+        targets[counts[0] + np.arange(counts[1]), 1, self.private.label] = weight / private_fraction
         coefficients = torch.from_numpy(-targets)
         scales = torch.tensor([1 / self.temperature, 1])[:, None, None]
         base = None if offsets is None else torch.from_numpy(offsets).float()
@@ -291,10 +291,10 @@ class AnchoredTask:
         # The penalty pulls toward the student, as strongly as pooled training would toward zero.
         # It restrains every direction, so anchoring the private samples, or giving few labels less
         # weight, would only slow it down.
-        l2_strength = settings.l2_strength * len(inputs) * self.share / len(self.labels)
+        l2_strength = settings.l2_strength * len(inputs) * self.share / len(self.private)
         max_steps = settings.max_steps or settings.anchored_iterations
         short = settings.model_copy(update={"max_steps": max_steps, "l2_strength": l2_strength})
-        full_batch = loss(len(self.labels) / len(inputs), 0.0, PRIVATE_WEIGHT * self.share)
+        full_batch = loss(len(self.private) / len(inputs), 0.0, PRIVATE_WEIGHT * self.share)
         rows = np.arange(len(inputs))
         with torch.autocast("cpu", enabled=False):  # a line search needs precise losses
             return bool(fit_linear(model, inputs, full_batch, rows, short, val_loss_fn=float))
@@ -309,7 +309,7 @@ class AnchoredTask:
         """Take steps on batches that always mix queries and private samples in one proportion."""
         batches = self._batches(inputs, settings)
         private_fraction = float(np.mean(batches[0] >= len(self.queries)))
-        weight = label_weight(self.share, len(self.labels), model.num_classes)
+        weight = label_weight(self.share, len(self.private), model.num_classes)
         mixed = loss(private_fraction, own_anchor_weight(self.share), weight)
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
         if settings.has_rare_inputs and isinstance(model, DenseClassifier):
@@ -326,7 +326,7 @@ class AnchoredTask:
 
     def _batches(self, inputs: ModelInputs, settings: TrainableModel) -> list[Int64Array]:
         """Return each step's indices into ``inputs``: some queries, then some private samples."""
-        num_steps, sizes = anchored_schedule(settings, len(self.labels), self.share)
+        num_steps, sizes = anchored_schedule(settings, len(self.private), self.share)
         rng = make_rng(self.seed, "", 0, "batches")
         parts = list(zip(np.split(np.arange(len(inputs)), [len(self.queries)]), sizes, strict=True))
         lengths = inputs.lengths

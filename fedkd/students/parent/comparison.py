@@ -12,7 +12,6 @@ from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array
 from fedkd._utils.files import read_arrays, write_json
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
-from fedkd.data.types.storage import load_dataset
 from fedkd.federation.ancestors import read_ancestors
 from fedkd.metrics.comparison import compare_models
 from fedkd.models.determinism import single_thread
@@ -143,7 +142,7 @@ def _compare_on_test_set(
 @single_thread()
 def _compare_at_earlier_sites(parent: Parent, student: Path, records: Records) -> str:
     """Describe the test samples of earlier runs, and add their scores to ``records``."""
-    data = Samples.of(**load_dataset(parent.run.parent_test))
+    data = Samples.read(parent.run.parent_test)
     after = predict_proba(load_classifier(student, parent.run.cache.root), data.inputs)
     both = _BothStudents.of(parent, data.inputs, after, data.label)
     rows = np.ones(len(data), bool)

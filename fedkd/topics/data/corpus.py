@@ -13,8 +13,7 @@ from fedkd.data.catalog.recipes import find_dataset, load_catalog
 from fedkd.data.config import BaseReaderConfig
 from fedkd.data.readers.sources import ResolvedSource, read_source, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
-from fedkd.data.samples import Samples
-from fedkd.data.types import concat_inputs
+from fedkd.data.samples import concat_datasets
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.errors import DataError, closest
 from fedkd.topics.config import TopicsConfig
@@ -151,8 +150,7 @@ def _read(resolved: ResolvedSource, columns: ColumnNames) -> TopicCorpus:
     origins = [(t.origin, number) for t in tables.values() for number in t.row_numbers]
     values = [label for t in tables.values() for label in t.label or [""] * len(t.inputs)]
     labels, names = encode_labels(values, content.class_names if any(values) else None, origins)
-    inputs = concat_inputs(table.inputs for table in tables.values())
-    groups = tuple(group for table in tables.values() for group in table.group)
+    samples = concat_datasets(table.samples for table in tables.values())
     is_test = [split == "test" for split, table in tables.items() for _ in table.row_numbers]
-    samples = Samples(inputs, labels, (resolved.name,) * len(labels), groups)
+    samples = samples.with_columns(label=labels, domain=(resolved.name,) * len(labels))
     return TopicCorpus(samples, names, np.array(is_test), content.warnings)

@@ -9,8 +9,7 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.data.readers.cleaning import match_class_names, sort_class_names, to_class_name
 from fedkd.data.readers.sources import read_class_names
-from fedkd.data.samples import Samples, format_truncated
-from fedkd.data.types import concat_inputs
+from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.types.text import TextPairs
 from fedkd.errors import DataError, Notice, closest
 
@@ -42,12 +41,7 @@ def concat_corpora(parts: Sequence[TopicCorpus]) -> TopicCorpus:
     names = tuple(dict.fromkeys(name for part in parts for name in part.class_names))
     # The last entry of each lookup table maps an unknown label, -1, to itself.
     labels = [np.array([*map(names.index, p.class_names), -1])[p.samples.label] for p in parts]
-    samples = Samples(
-        concat_inputs(part.samples.inputs for part in parts),
-        np.concatenate(labels),
-        tuple(source for part in parts for source in part.samples.domain),
-        tuple(group for part in parts for group in part.samples.group),
-    )
+    samples = concat_datasets(p.samples for p in parts).with_columns(label=np.concatenate(labels))
     is_test = np.concatenate([part.is_test for part in parts])
     return TopicCorpus(samples, names, is_test, tuple(w for part in parts for w in part.warnings))
 

@@ -11,6 +11,7 @@ from scipy.special import log_softmax, softmax
 from sklearn.preprocessing import KBinsDiscretizer
 from torch import nn
 
+from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.data.types.image import Images
 from fedkd.models.tabular.estimator import SklearnModel
@@ -28,7 +29,7 @@ def correct(model, logits, groups, labels, share):
     ``logits`` are the student's for each group, shape (2, num_classes).
     """
     queries, private = (to_inputs(g[:, None].astype(float)) for g in (QUERY_GROUPS, groups))
-    task = AnchoredTask(queries, private, labels, share, seed=0)
+    task = AnchoredTask(queries, Samples.of(private, labels), share, seed=0)
     probs = task.teach_correction(logits[np.r_[QUERY_GROUPS, groups]], model)
     assert probs.min() >= 0
     np.testing.assert_allclose(probs.sum(axis=1), 1)
@@ -106,7 +107,7 @@ def test_one_forest_fits_the_weighted_mean_of_every_class(name):
 def test_forest_repeats_its_correction_bit_for_bit():
     rng = np.random.default_rng(0)
     queries, private = (to_inputs(rng.normal(size=(100, 4))) for _ in range(2))
-    task = AnchoredTask(queries, private, np.arange(100) % 3, share=0.5, seed=0)
+    task = AnchoredTask(queries, Samples.of(private, np.arange(100) % 3), share=0.5, seed=0)
     offsets = rng.normal(size=(200, 3))
     forest = SklearnModel(estimator="RandomForestClassifier")
     np.testing.assert_array_equal(*(task.teach_correction(offsets, forest) for _ in range(2)))
@@ -123,7 +124,7 @@ def test_dropout_and_batch_statistics_do_not_move_an_anchored_teacher():
     plain.module.insert(2, nn.BatchNorm2d(2).eval())
     noisy = deepcopy(plain)
     noisy.module.insert(4, nn.Dropout(0.5))
-    task = AnchoredTask(queries, private, np.zeros(30, np.int64), share=0.5, seed=0)
+    task = AnchoredTask(queries, Samples.of(private, np.zeros(30, np.int64)), share=0.5, seed=0)
     first, second = (task.teach_from_student(model, settings) for model in (plain, noisy))
     np.testing.assert_array_equal(first, second)
     assert torch.equal(plain.module[2].running_mean, torch.zeros(2))

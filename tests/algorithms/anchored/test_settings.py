@@ -14,6 +14,7 @@ from fedkd._utils.plugins import load_plugins
 from fedkd.algorithms import Facts, softmax
 from fedkd.algorithms.anchored import TEACHING, AnchoredRounds
 from fedkd.app.run.task_type import make_plan
+from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.errors import ScenarioError
 from fedkd.models.tabular.mlp import MLP
@@ -55,7 +56,7 @@ def test_teacher_minimizes_the_objective_at_the_temperature(temperature, size, w
         return temperature**2 * on_queries - weight * log_expit(-logit)
 
     samples = to_inputs(np.ones((size, 1)))
-    task = AnchoredTask(samples, samples, np.ones(size, np.int64), 0.5, 0, temperature)
+    task = AnchoredTask(samples, Samples.of(samples, np.ones(size, np.int64)), 0.5, 0, temperature)
     probs = task.teach_correction(
         np.tile([2.0, 0], (2 * size, 1)), MLP(hidden_sizes=(), learning_rate=0.1)
     )

@@ -10,6 +10,7 @@ from sklearn.linear_model import LinearRegression
 
 from fedkd.aggregation.anchored_targets import anchored_targets
 from fedkd.calibration.scaling import fit_to_labels
+from fedkd.data.samples import Samples
 from fedkd.data.types import to_inputs
 from fedkd.models.head import output_layer
 from fedkd.models.hf.encoder import EncoderModel
@@ -43,7 +44,9 @@ def anchor(student) -> np.ndarray:
 
 
 def task(rows: np.ndarray, step: float = 1.0) -> AnchoredTask:
-    return AnchoredTask(QUERIES, to_inputs(X[rows]), Y[rows], step * len(rows) / len(Y), seed=0)
+    return AnchoredTask(
+        QUERIES, Samples.of(to_inputs(X[rows]), Y[rows]), step * len(rows) / len(Y), seed=0
+    )
 
 
 def changes(student, step: float = 1.0) -> np.ndarray:
@@ -82,7 +85,7 @@ def test_rounds_of_skewed_clients_converge_to_pooled_logistic_regression_once_ca
 def test_correction_changes_the_student_like_a_teacher_that_starts_from_it(model):
     student = distill(-POOLED)
     own = task(CLIENTS[2])
-    offsets = predict_logits(student, QUERIES.concat([own.private]))
+    offsets = predict_logits(student, QUERIES.concat([own.private.inputs]))
     correction = own.teach_correction(offsets, model) - anchor(student)
     continued = own.teach_from_student(deepcopy(student), LBFGS) - anchor(student)
     assert np.corrcoef(correction.ravel(), continued.ravel())[0, 1] > 0.9
@@ -99,7 +102,7 @@ def test_many_small_clients_do_not_each_correct_an_error_that_the_queries_hardly
     student = LINEAR.build(2, seed=0, public_inputs=inputs)
     for weight in student.module.parameters():
         weight.data.zero_()
-    task = AnchoredTask(inputs, to_inputs(X), labels, share=0.01, seed=0)
+    task = AnchoredTask(inputs, Samples.of(to_inputs(X), labels), share=0.01, seed=0)
     change = task.teach_from_student(student, MLP(hidden_sizes=(), max_steps=200))[1, 1] - 0.5
     # The student is off by about 0.05 there. A hundred such teachers would add up to 100 × this.
     assert 0 < 100 * change < 0.8

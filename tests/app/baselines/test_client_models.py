@@ -11,7 +11,6 @@ import fedkd
 from fedkd._utils.file_hashes import hash_directory
 from fedkd.app.deploy.students.personalize import find_client, personalize_client
 from fedkd.data.samples import Samples
-from fedkd.data.types.storage import load_dataset
 from fedkd.data.types.table import TableRows
 from fedkd.errors import FedkdWarning
 from fedkd.models import parse_teacher
@@ -32,10 +31,10 @@ def site(threshold, size=300, seed=0):
 
 def accuracies(result, models):
     """Return the accuracy of each client's model on its own test file, and on all of them."""
-    tests = [load_dataset(result.seeds[0].client(i) / "test.jsonl") for i in range(len(models))]
+    tests = [Samples.read(result.seeds[0].client(i) / "test.jsonl") for i in range(len(models))]
     scores = []
     for index, model in enumerate(models):
-        hits = [predict_proba(model.model, t["inputs"]).argmax(1) == t["label"] for t in tests]
+        hits = [predict_proba(model.model, t.inputs).argmax(1) == t.label for t in tests]
         scores.append([hits[index].mean(), np.concatenate(hits).mean()])
     return np.array(scores)
 
@@ -109,7 +108,7 @@ def test_selection_is_reused_only_for_the_same_recipe_and_samples():
     with mock.patch.object(OwnModel, "rank") as rank:
         selected, out_of_fold = recipe.select(data)
         assert selected == winner and np.array_equal(out_of_fold, probs) and not rank.called
-        recipe.select(replace(data, label=1 - data.label))
+        recipe.select(data.with_columns(label=1 - data.label))
         replace(recipe, seed=1).select(data)
         replace(recipe, config=mlp).select(data)
         replace(recipe, selection={"out_of_fold": probs}).select(data)  # an incomplete record

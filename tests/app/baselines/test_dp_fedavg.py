@@ -1,7 +1,6 @@
 """DP-FedAvg against Opacus, dp-accounting and the sensitivity of each unit of privacy."""
 
 from copy import deepcopy
-from dataclasses import replace
 
 import dp_accounting
 import numpy as np
@@ -34,8 +33,8 @@ def make_trainer(model: str, privacy: AveragingPrivacy) -> DPFedAvgTrainer:
         inputs = [" ".join(rng.choice(["red", "green", "blue", "cyan"], 3)) for _ in inputs]
         spec = ModelSpec(model="bow", hidden_size=4)
     rows = np.arange(NUM_SAMPLES)
-    data = Samples(to_inputs(inputs), rows % 2, tuple(map(str, rows // 16)))
-    data = replace(data, group=tuple(map(str, rows // 4)))
+    data = Samples.of(to_inputs(inputs), rows % 2, domain=tuple(map(str, rows // 16)))
+    data = data.with_columns(group=tuple(map(str, rows // 4)))
     settings = parse_model(spec, "student")
     built = settings.build(2, seed=0, public_inputs=data.inputs, fit_inputs=data.inputs)
     return DPFedAvgTrainer(built, settings, data, 0, privacy)

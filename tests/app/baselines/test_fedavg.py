@@ -30,7 +30,7 @@ from tests.errors import raises
 
 def dataset(size: int, label: int) -> Samples:
     vectors = np.random.default_rng(size).normal(label, 1, (size, 3))
-    return Samples(to_inputs(vectors), np.full(size, label), (str(size),) * size)
+    return Samples.of(to_inputs(vectors), np.full(size, label), domain=(str(size),) * size)
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.deploy.students.personalize import save_client_model
 from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.app.run.run_files import prepare_run
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.budget import open_budget
@@ -256,7 +256,7 @@ def test_demo_client_has_the_simulated_documents(tmp_path: Path, words_column) -
     set_policy(client, allow("cluster_sums"))
     approve(client)
     folders = seed_dir(client), simulated.client(0)
-    deployed, expected = (list(load_dataset(f / "private.jsonl")["inputs"]) for f in folders)
+    deployed, expected = (list(Samples.read(f / "private.jsonl").inputs) for f in folders)
     assert deployed == expected
 
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from fedkd._utils.json_lines import write_rows
 from fedkd.app.scenario.config import TopicScenario
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.federation.run_directory import RunDirectory
 from tests.app.deploy.federation import init_deployment
 from tests.end_to_end.small import write_scenario
@@ -40,7 +40,7 @@ def make_topic_deployment(
 
 def private_texts(folder: Path) -> list[str]:
     """Return the texts in a client's directory of a run, without any preprocessed words."""
-    inputs = load_dataset(folder / "private.jsonl")["inputs"]
+    inputs = Samples.read(folder / "private.jsonl").inputs
     return [item if isinstance(item, str) else item[0] for item in inputs]
 
 

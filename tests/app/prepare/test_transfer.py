@@ -33,7 +33,7 @@ def scenario(out=Path("unused"), transfer=(), test_size=0.2, **tables):
 def augment(config, size=100, test=()):
     """Augment texts whose words name the index of their text."""
     texts = tuple(" ".join(f"{i}_{j}" for j in range(20)) for i in range(size))
-    data = Samples(texts, np.zeros(size, np.int64), ("",) * size)
+    data = Samples.of(texts, np.zeros(size, np.int64))
     return augment_transfer_set(
         PublicSets(("a",), None, None, data, data, ()), Texts(test), config, 0
     )

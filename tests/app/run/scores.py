@@ -6,7 +6,7 @@ from typing import Literal
 import numpy as np
 
 from fedkd.algorithms import Algorithm, Step
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 
@@ -55,9 +55,9 @@ def left_models(run, name="model"):
 
 def accuracies(run, model_dirs):
     """Score the i-th model on the test file of client i, and on those of all clients."""
-    tests = [load_dataset(file) for file in sorted(run.clients.glob("*/test.jsonl"))]
+    tests = [Samples.read(file) for file in sorted(run.clients.glob("*/test.jsonl"))]
     scores = []
     for index, model in enumerate(map(load_classifier, model_dirs)):
-        hits = [predict_proba(model, test["inputs"]).argmax(1) == test["label"] for test in tests]
+        hits = [predict_proba(model, test.inputs).argmax(1) == test.label for test in tests]
         scores.append([hits[index].mean(), np.concatenate(hits).mean()])
     return np.array(scores)

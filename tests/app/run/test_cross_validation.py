@@ -20,7 +20,7 @@ from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.runner import run_scenario
 from fedkd.calibration.selection import Selection
 from fedkd.callbacks import Callback
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.errors import DataError, FedkdError
 from fedkd.results.seed_result import read_result
 from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE
@@ -120,7 +120,7 @@ def test_scores_are_those_of_the_students_that_did_not_see_the_rows(tmp_path, mo
 
     def predict_unseen_rows(grid_for, folder, seed, **options):
         simulate(grid_for, folder, seed, **options)
-        seen = [load_dataset(folder.client(index) / "private.jsonl")["group"] for index in (0, 1)]
+        seen = [Samples.read(folder.client(index) / "private.jsonl").group for index in (0, 1)]
         unseen = frame[~frame.person.astype(str).isin(np.concatenate(seen))]
         assert len(unseen) == (60 if folder.is_fold else 0)
         if len(unseen):
@@ -196,7 +196,7 @@ def test_student_learns_from_all_rows_with_the_folds_selection(best, secure, tmp
     (run,) = run_scenario(tiny(tmp_path, TWO_FOLDS, changes)).seeds
 
     clients = [load_client(run.client(index)) for index in range(3)]
-    assert sum(len(client.load_private_data("private")["label"]) for client in clients) == 420
+    assert sum(len(client.load_private_data("private").label) for client in clients) == 420
     assert sum(len(client.local_data().training_labels) for client in clients) == 420
     result = read_result(run)
     assert [record["kept"] for record in result.rounds] == [False] * best + [True]

@@ -12,7 +12,7 @@ import pytest
 import fedkd
 from fedkd._utils.files import read_json
 from fedkd.app.sweep.page import print_sweep_table
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.errors import ArgumentError, ScenarioError
 from fedkd.results.formatting import format_model
 from tests.app.run.scores import CLIENT_COLUMNS, CNN, accuracies, left_models, skewed_digits
@@ -43,7 +43,7 @@ def mixed(tmp_path_factory, history):
 
 def rows_of(run):
     files = sorted([*run.clients.glob("*/private.jsonl"), *run.clients.glob("*/test.jsonl")])
-    return [load_dataset(file)["inputs"].content_keys() for file in files]
+    return [Samples.read(file).inputs.content_keys() for file in files]
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ def test_columns_are_the_scores_of_the_saved_models(mixed, history, name, has_st
 @pytest.mark.parametrize(("name", "model_dir"), [("fedmd", "personal"), ("fd", "model")])
 def test_pooled_accuracy_counts_each_own_test_sample_once(mixed, name, model_dir):
     (run,) = mixed.experiment(name).seeds
-    sizes = [len(load_dataset(file)["label"]) for file in sorted(run.clients.glob("*/test.jsonl"))]
+    sizes = [len(Samples.read(file).label) for file in sorted(run.clients.glob("*/test.jsonl"))]
     own = accuracies(run, left_models(run, model_dir))[:, 0]
     expected = own @ sizes / sum(sizes)
     assert expected != pytest.approx(own.mean())

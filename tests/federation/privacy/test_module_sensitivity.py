@@ -124,7 +124,7 @@ def test_sub_teachers_of_pate_share_no_statistics(factory):
     fedkd.register(factory, "net")
 
     def sub_teacher(values):
-        return _fit_shard(setup, Samples(Arrays(values), Y, ("",) * len(Y)), Arrays(X)).weights
+        return _fit_shard(setup, Samples.of(Arrays(values), Y), Arrays(X)).weights
 
     before = sub_teacher(X)
     sub_teacher(100 * X)

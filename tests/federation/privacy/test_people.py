@@ -33,7 +33,7 @@ from fedkd.federation.privacy.policy import resolve_unit, write_policy
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.releases.class_sums import projection_parameters
 from fedkd.federation.releases.public_features import frozen_features
-from fedkd.federation.releases.statistic import PrivateData, Query
+from fedkd.federation.releases.statistic import Query
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.generators import TableKind
 from fedkd.generators.prototypes import fit_projection
@@ -131,15 +131,14 @@ def test_person_changes_the_integers_of_a_statistic_by_at_most_its_sensitivity(
 
 def test_people_count_equally_and_all_of_a_few_records_are_used():
     records = [Record("a", 0, 0), *[Record("b", 0, 1)] * 30, Record("c", 0, 0), Record("c", 1, 1)]
-    rows = samples(records, TEXTS)
-    data = PrivateData(rows.inputs, rows.label, MLP, groups=rows.group)
+    data = samples(records, TEXTS)
 
     def count_labels(data):
-        return 4096 * np.bincount(data.labels, minlength=2)
+        return 4096 * np.bincount(data.label, minlength=2)
 
     assert sum_over_people(count_labels, data, 4096) / 4096 == pytest.approx([1.5, 1.5], rel=1e-3)
     with raises(PolicyError, key="data.group_column"):
-        sum_over_people(count_labels, replace(data, groups=()), 4096)
+        sum_over_people(count_labels, data.with_columns(group=()), 4096)
 
 
 def test_person_changes_each_sum_of_dp_sgd_by_at_most_its_sensitivity(tmp_path, monkeypatch):

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from fedkd.app.run.runner import run_scenario
+from fedkd.data.samples import Samples
 from fedkd.data.types.text import Texts
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
@@ -41,7 +42,9 @@ def test_minimum_steps_at_most_double_the_passes(tiny_bert, monkeypatch, size, f
     steps = []
     monkeypatch.setattr(anchored_teacher, "training_step", lambda *_, **__: steps.append(1))
     private = Texts(["a"] * (size // 2))  # The other half of each batch are queries.
-    task = anchored_teacher.AnchoredTask(private[:8], private, np.zeros(len(private), int), 0.5, 0)
+    task = anchored_teacher.AnchoredTask(
+        private[:8], Samples.of(private, np.zeros(len(private), int)), 0.5, 0
+    )
     task.teach_from_student(make(model, TEXTS), model)
     assert len(steps) == later
 
@@ -102,9 +105,9 @@ def test_teacher_reads_each_text_once_with_little_padding_and_true_anchors(tiny_
         batches.append(batch)
 
     monkeypatch.setattr(anchored_teacher, "training_step", record)
-    anchored_teacher.AnchoredTask(texts[:400], texts[400:], LABEL, 0.5, 0).teach_from_student(
-        student, model
-    )
+    anchored_teacher.AnchoredTask(
+        texts[:400], Samples.of(texts[400:], LABEL), 0.5, 0
+    ).teach_from_student(student, model)
     assert sorted(i for i in np.concatenate(batches) if i >= 400) == list(range(400, 640))
 
 

@@ -179,7 +179,7 @@ def _check_table(table: Table, data: ClientDataConfig) -> Iterator[str]:
     if not data.schema_:  # Until a job declares the types, all cells are strings.
         rows, _ = rows.apply(infer_schema([rows]))
     class_names, label = factorize(table.label or ())
-    samples = Samples(rows, label.astype(np.int64), (), table.group, target=table.target)
+    samples = Samples.of(rows, label.astype(np.int64), **table.annotations)
     yield from check_labels({table.origin: samples}, data.label_column, class_names)
     yield from check_coverage({}, {table.origin: rows})
 

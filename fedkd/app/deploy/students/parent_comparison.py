@@ -7,7 +7,7 @@ import numpy as np
 
 from fedkd.app.deploy.approval.decisions import approved_job
 from fedkd.app.deploy.students.fetch import fetch_students
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.errors import DataError, FedkdError, Notice
 from fedkd.federation.deployment_settings import STATE_DIR, STUDENTS_DIR
@@ -74,14 +74,14 @@ def _compare(models: list[TrainedClassifier], run: Path, jobs: list[str]) -> Not
     for file in (run / "private.jsonl", run / "test.jsonl"):
         unseen = np.flatnonzero(~Splits(run.parents[1]).look_up(jobs, file)["trained"])
         if len(unseen):
-            data = load_dataset(file)
-            inputs = data["inputs"][unseen]
+            data = Samples.read(file).select(unseen)
+            inputs = data.inputs
             after = predict_proba(child.model, child.spec.conform(inputs, "data"))
             before = np.zeros_like(after)
             before[:, old_classes] = predict_proba(parent.model, conform(inputs, parent.spec))
             probs.append([before, after])
-            labels += [data["label"][row] for row in unseen]
-            groups += [data["group"][row] for row in unseen] if data.get("group") else []
+            labels += data.label.tolist()
+            groups += data.group
     if not labels:
         hint = "Set `data.test` in client.toml before you approve the next job."
         raise DataError("The jobs have trained on all of this client's samples.", hint=hint)

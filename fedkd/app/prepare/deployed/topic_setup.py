@@ -63,7 +63,7 @@ def read_numbered_documents(
     with blame_columns(words_column):
         table, warnings = read_table(file.path, file.raw_path, document_columns(data, words_column))
     labels = np.zeros(len(table.inputs), np.int64)
-    return Samples.of(table.inputs, labels, table.group), list(warnings), table.row_numbers
+    return table.samples.with_columns(label=labels), list(warnings), table.row_numbers
 
 
 class TopicClientSetup(ClientSetup[TopicScenario]):

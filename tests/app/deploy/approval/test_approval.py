@@ -14,7 +14,8 @@ from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.page import write_report
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import read_scenario
-from fedkd.data.types.storage import fingerprint, load_dataset
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import fingerprint
 from fedkd.errors import BudgetError, DataError, DeployError, ModelError, ScenarioError
 from fedkd.federation.deployment_settings import read_client_settings
 from fedkd.federation.privacy.accountant import compute_epsilon
@@ -200,7 +201,7 @@ def test_client_under_dp_is_told_of_its_footer_and_keeps_it(root):
     rows.to_csv(file, index=False)
     job = submit(root, "privacy.epsilon=3")
     assert "boilerplate" in codes(approve(client, job))
-    stored = load_dataset(client / "state" / job.id / "0/private.jsonl")["inputs"]
+    stored = Samples.read(client / "state" / job.id / "0/private.jsonl").inputs
     assert list(stored) == list(rows["text"])
 
 

@@ -8,7 +8,8 @@ from PIL import Image
 
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.sample_keys import read_samples
-from fedkd.data.types.storage import load_dataset, read_keys
+from fedkd.data.samples import Samples
+from fedkd.data.types.storage import read_keys
 from fedkd.federation.deployment_settings import read_client_settings
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import DP_SGD, configure, deploy_reviews, reviews, write_csv
@@ -56,5 +57,5 @@ def test_texts_in_html_are_trained_on_as_text_but_known_to_the_budget_as_they_ar
     write_csv(client / "private.csv", [(f"<p>{text}</p>", label) for text, label in rows])
     approve(client, job := submit(client.parents[1]))
     stored = client / "state" / job.id / "0/private.jsonl"
-    assert list(load_dataset(stored)["inputs"]) == [text for text, _ in rows]
+    assert list(Samples.read(stored).inputs) == [text for text, _ in rows]
     assert read_keys(stored) == pages == read_samples(client, load_settings(client)).keys[:50]

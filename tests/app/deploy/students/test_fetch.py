@@ -16,7 +16,7 @@ from fedkd.app.deploy.approval.decisions import reject_job
 from fedkd.app.deploy.students import fetch, listing
 from fedkd.app.deploy.students.personalize import find_client, personalize_client, save_client_model
 from fedkd.data.bins import Bins
-from fedkd.data.types.storage import load_dataset
+from fedkd.data.samples import Samples
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models.safe_load import weights_hash
@@ -131,8 +131,7 @@ def test_site_predicts_with_its_own_model_unless_that_is_of_another_job(client, 
 
 
 def test_service_receives_the_student_without_reading_private_data(finished, client, run):
-    target = "fedkd.app.baselines.site_comparison.load_dataset"
-    with serve(run), mock.patch(target, wraps=load_dataset) as read:
+    with serve(run), mock.patch.object(Samples, "read", wraps=Samples.read) as read:
         node._receive_students(client, finished.id)
         assert not read.called and not (client / "model").exists()
         save_client_model(client, (client / "student").resolve())

@@ -197,7 +197,9 @@ def test_amplified_rounding_stays_within_the_sensitivity(tmp_path, monkeypatch, 
         server.send_student(name)
     assert 0.9 < np.linalg.norm(np.subtract(exact[:2], exact[2:]), axis=1).max() <= 1
     # The student ignores its input, so only a row's position could change its test prediction.
-    num_distinct = len(np.unique(load_test_data(server.client("a")).predictions, axis=0))
+    num_distinct = len(
+        np.unique(load_test_data(server.client("a")).samples.columns["predictions"], axis=0)
+    )
     assert num_distinct == 1
 
 
