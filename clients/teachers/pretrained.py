@@ -32,7 +32,7 @@ def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
     if not isinstance(teacher, PretrainedTeacher):
         return None
     check_teacher(client.policy, client.config.teacher)
-    return teacher
+    return teacher.with_table(client.config.class_table)
 
 
 def hidden_layers_error(client: Client) -> ReleaseError:

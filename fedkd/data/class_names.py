@@ -1,8 +1,8 @@
 """Renaming, filtering and merging of class names across data sources."""
 
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.class_table import ClassTable
@@ -13,7 +13,7 @@ from fedkd.data.readers.cleaning import (
     to_class_name,
 )
 from fedkd.data.readers.sources import Points, Source
-from fedkd.data.schema.cells import is_missing, is_missing_word
+from fedkd.data.unlabeled import find_unlabeled
 from fedkd.errors import DataError, Notice
 
 
@@ -43,6 +43,13 @@ def merge_class_names(sources: Sequence[Source]) -> tuple[tuple[str, ...], bool]
     return names, not all_numeric(names)
 
 
+def read_rename(settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the ``rename`` of an unvalidated ``labels`` table. Validation reports a wrong one."""
+    rename = settings.get("rename")
+    pairs = rename.items() if isinstance(rename, Mapping) else ()
+    return {to_class_name(str(old)): str(new) for old, new in pairs}
+
+
 def resolve_rename(
     sources: Sequence[Source], rename: Mapping[str, str], table: ClassTable
 ) -> dict[str, str]:
@@ -64,29 +71,29 @@ def filter_class_names(names: tuple[str, ...], keep: tuple[str, ...] | None) -> 
     return selected
 
 
-def drop_unknown_outcomes(
+def drop_markers(
     names: tuple[str, ...],
     sources: Sequence[Source],
     labels: LabelsConfig,
     inherited: Collection[str] = (),
 ) -> tuple[str, ...]:
-    """Remove a table's classes such as "Unknown" if two others remain, as beside "Yes" and "No".
+    """Remove the ``names`` that only mark rows as unlabeled.
 
-    Among more classes or for texts, they may be a category like "other". Classes that the settings
-    or a source list are kept too, and so are the ``inherited`` ones of a parent.
+    Args:
+        names: The labels of all sources.
+        sources: The sources, whose declared classes are kept.
+        labels: The ``[labels]`` settings. The classes that they list or place are kept too.
+        inherited: So are those of a parent.
     """
-    is_listed = labels.keep or labels.values or labels.coordinates
-    if is_listed or any(source.class_names is not None for source in sources):
-        return names
-    known = tuple(name for name in names if name in inherited or not is_unknown_outcome(name))
+    declared = {*inherited, *(labels.keep or ())}.union(*(s.class_names or () for s in sources))
+    for positions in (labels.values, labels.coordinates):
+        if isinstance(positions, dict):
+            declared.update(positions)
+        elif positions and len(positions) == len(names):
+            return names
     is_table = sources[0].tables["train"].inputs.name == "table"
-    return known if is_table and len(known) == 2 else names
-
-
-def is_unknown_outcome(name: str) -> bool:
-    """Return whether a label says that the outcome is not known. "None" is one, like "mild"."""
-    is_code = re.fullmatch(r"-9{2,}", name) is not None
-    return name.lower() != "none" and (is_missing(name) or is_missing_word(name) or is_code)
+    markers = find_unlabeled(names, declared=declared, is_table=is_table)
+    return tuple(name for name in names if name not in markers)
 
 
 def merge_coordinates(

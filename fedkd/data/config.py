@@ -276,9 +276,9 @@ class LabelsConfig(BaseConfig):
     normalize: bool = Field(True, description="Divide the ground cost by its largest entry.")
     keep: tuple[LabelName, ...] | None = Field(
         None,
-        description="Classes to use, in order. Samples of other classes are dropped. Beside "
-        "exactly two other classes of a table, a label such as 'Unknown' or -999 counts as missing "
-        "unless it is listed here.",
+        description="Classes to use, in order. Samples of other classes are dropped. A marker "
+        "such as -1, 'unlabeled' or, beside numbers or a table's two classes, 'Unknown' counts as "
+        "a missing label unless it is listed here.",
     )
     rename: dict[str, LabelName] = Field(
         {},

@@ -21,7 +21,7 @@ from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import BINS_FILE, Bins
-from fedkd.data.class_table import find_classes
+from fedkd.data.class_table import ClassTable
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
@@ -263,29 +263,31 @@ class TrainedClassifier:
         Args:
             inputs: Raw samples, as in :meth:`predict`.
             y: True labels, shape (num_samples,). They are matched to the classes by their names.
+                Unlabeled samples, such as those with -1, are left out as in training.
             sample_weight: Weights of the samples, shape (num_samples,). They are equal by default.
 
         Raises:
             ValueError: If ``y`` has another shape, or neither the type nor any name of a class.
         """
         inputs = read_dataset(inputs, "inputs", allow_random=True)
-        y = match_labels(read_labels(y), inputs, self.labels, self.class_names)
+        table = ClassTable.of(self.class_names, self.labels)
+        y = match_labels(read_labels(y), inputs, self.labels.column, table)
         predicted = self.predict(inputs)
         if y.shape != predicted.shape:
             message = f"$key must have shape {predicted.shape}, got $value."
             raise ArgumentError(message, key="y", value=y.shape)
-        truth = find_classes(y, self.classes_)
-        if truth.max(initial=-1) < 0:  # It predicts the numbers of classes that `y` names.
-            named = find_classes(y, np.array(self.class_names, object))
-            positions = find_classes(self.labels.decode(self.class_names), self.classes_)
-            truth = np.where(named < 0, -1, positions[named])
+        truth = table.find(y)
         is_other_type = (isinstance(label, str) != (self.classes_.dtype == object) for label in y)
         if len(y) and truth.max() < 0 and all(is_other_type):
             message = "$key must have labels like those of `classes_`, which is $value."
             raise ArgumentError(message, key="y", value=self.classes_.tolist())
         # scikit-learn's `accuracy_score` refuses classes such as 0.5.
-        is_correct = truth == find_classes(predicted, self.classes_)
-        return float(np.average(is_correct, weights=sample_weight))
+        is_correct = truth == table.find(predicted)
+        is_labeled = table.is_labeled(y, is_table=self.spec.input_type == "table")
+        if len(y) and not is_labeled.any():
+            raise ArgumentError("$key has no labeled sample.", key="y")
+        weights = None if sample_weight is None else np.asarray(sample_weight)[is_labeled]
+        return float(np.average(is_correct[is_labeled], weights=weights))
 
     def fit(self, *_: Any, **__: Any) -> NoReturn:
         """Raise ``TypeError``: a student learns from teachers, so it cannot be fit on labels."""

@@ -13,8 +13,8 @@ from fedkd._utils.arrays import AnyArray
 from fedkd._utils.logs import warn_all
 from fedkd.columns.dataframes import has_categoricals, to_columns
 from fedkd.columns.names import name_columns
-from fedkd.data.labels import LabelSpec
-from fedkd.data.objects.classes import match_known_classes, trace_labels
+from fedkd.data.class_table import ClassTable
+from fedkd.data.objects.classes import name_items, trace_labels
 from fedkd.data.readers.conforming import describe_inferred_types
 from fedkd.data.roles.data_profile import ColumnRoles, infer_column_roles
 from fedkd.data.schema import DataSchema, report_findings
@@ -85,14 +85,14 @@ def read_labels(y: Any) -> AnyArray:
     return labels
 
 
-def match_labels(y: AnyArray, data: Any, spec: LabelSpec, class_names: Sequence[str]) -> AnyArray:
+def match_labels(y: AnyArray, data: Any, column: str, table: ClassTable) -> AnyArray:
     """Translate a Dataset's own labels to a student's, which may number the classes differently.
 
     Args:
         y: The result of :func:`read_labels`, shape (num_samples,).
         data: The result of ``read_dataset`` for the samples.
-        spec: The student's label column and labels.
-        class_names: The student's classes.
+        column: The student's label column.
+        table: The student's classes.
 
     Returns:
         The student's label for each sample, or the name of a class that it lacks. If ``y`` is not
@@ -102,15 +102,15 @@ def match_labels(y: AnyArray, data: Any, spec: LabelSpec, class_names: Sequence[
         ValueError: If the Dataset's numbers may stand for other classes than the student's.
     """
     is_dataset = isinstance(data, Items) or is_arrow_dataset(data)
-    own = trace_labels(data, spec.column) if is_dataset else None
+    own = trace_labels(data, column) if is_dataset else None
     if own is None or y.ravel().tolist() != own.values:
         return y
-    labels = spec.decode(class_names).tolist()
-    names = match_known_classes(own, dict(zip(labels, class_names, strict=True)), "inputs")
+    names = name_items(own, table, "inputs")
     if names is None:
         return y
-    by_name: dict[str | None, Any] = dict(zip(class_names, labels, strict=True))
-    return np.array([by_name.get(name, name) for name in names], object).reshape(y.shape)
+    return np.array([name and table.inherited.get(name, name) for name in names], object).reshape(
+        y.shape
+    )
 
 
 def read_transfer(data: Any) -> Any:

@@ -7,11 +7,12 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import AnyArray, FloatArray, Int64Array
+from fedkd._utils.arrays import AnyArray, FloatArray
 from fedkd._utils.files import write_json
 from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
 from fedkd.cache.text_embeddings import share_embeddings
+from fedkd.data.class_table import ClassTable
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import read_dataset
@@ -106,8 +107,11 @@ def personalize(
     """
     inputs = read_dataset(inputs, "inputs")
     samples = student.spec.read(inputs, "inputs")
-    y = match_labels(read_labels(y), inputs, student.labels, student.class_names)
-    labels = _class_indices(student, y)
+    table = ClassTable.of(student.class_names, student.labels)
+    y = match_labels(read_labels(y), inputs, student.labels.column, table).ravel()
+    labels = table.find(y)
+    is_labeled = table.is_labeled(y, is_table=samples.name == "table")
+    _refuse_unknown(y[is_labeled & (labels < 0)], student.class_names)
     ids = [] if groups is None else list(map(str, groups))
     for key, values in {"y": labels, "groups": ids or labels}.items():
         if len(values) != len(samples):
@@ -130,7 +134,8 @@ def personalize(
         config.check_inputs(samples, "teacher")
         recipe = OwnModel(config, len(student.class_names), seed, class_names=student.class_names)
     with share_embeddings():  # among the folds and the student
-        result, _ = fit_personalized(student, Samples.of(samples, labels, ids), recipe)
+        data = Samples.of(samples, labels, ids).select(np.flatnonzero(is_labeled))
+        result, _ = fit_personalized(student, data, recipe)
     if not result.blend.intercept:
         warn_all([Notice(result.blend.describe(), code="not_personalized")])
     return result
@@ -189,14 +194,9 @@ def distill_blend(
     return recipe.distill(data, queries, soft_labels)
 
 
-def _class_indices(student: TrainedClassifier, y: AnyArray) -> Int64Array:
-    """Convert labels, in their original type or as class names, to the model's output indices."""
-    names = student.class_names
-    indices = {name: index for index, name in enumerate(names)}
-    indices |= {label: index for index, label in enumerate(student.labels.decode(names).tolist())}
-    labels = y.ravel().tolist()
-    unknown = sorted({str(label) for label in labels if label not in indices})
-    if unknown:
-        message = f"$key has the labels $value, but the student's classes are {', '.join(names)}."
+def _refuse_unknown(labels: AnyArray, class_names: Sequence[str]) -> None:
+    if unknown := sorted(set(map(str, labels.tolist()))):
+        message = (
+            f"$key has the labels $value, but the student's classes are {', '.join(class_names)}."
+        )
         raise ArgumentError(message, key="y", value=unknown[:10])
-    return np.array([indices[label] for label in labels], np.int64)

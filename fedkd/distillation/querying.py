@@ -8,6 +8,7 @@ import numpy as np
 from fedkd._utils.arrays import Float32Array, Float64Array
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import track
+from fedkd.data.class_table import are_placeholders
 from fedkd.data.samples import format_truncated
 from fedkd.distillation.teachers import (
     check_numbering,
@@ -17,7 +18,7 @@ from fedkd.distillation.teachers import (
 )
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.models.teachers.base import NamedProbs
-from fedkd.models.teachers.class_names import Names, are_placeholders, as_names, match_classes
+from fedkd.models.teachers.class_names import Names, as_names, match_classes
 from fedkd.models.teachers.class_order import MIN_CLASS_SIZE, find_better_order
 
 

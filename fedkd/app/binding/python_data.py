@@ -1,7 +1,8 @@
 """Replace the in-memory data in a scenario's tables by the paths of their snapshots."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,14 +12,26 @@ from fedkd._utils.logs import warn_all
 from fedkd._utils.session import current_session
 from fedkd.app.binding.python_models import model_tables
 from fedkd.app.infer.settings import column_settings
-from fedkd.app.infer.site_roles import choose_site_roles, describe_choices, read_site_tables
+from fedkd.app.infer.site_roles import (
+    choose_site_roles,
+    describe_choices,
+    read_public_columns,
+    read_site_tables,
+)
 from fedkd.app.scenario.execution import ExecutionConfig, check_output_dir
 from fedkd.app.scenario.inheritance import INPUT_KEYS
 from fedkd.app.scenario.paths import snapshot_root
 from fedkd.columns.dataframes import is_records
 from fedkd.columns.names import name_columns
+from fedkd.columns.typical_names import find_text_column
 from fedkd.data.config import DataConfig
-from fedkd.data.objects.conversion import class_column, is_batch, is_frame, is_labeled
+from fedkd.data.objects.conversion import (
+    class_column,
+    is_batch,
+    is_frame,
+    is_labeled,
+    wanted_columns,
+)
 from fedkd.data.objects.site_lists import check_shapes, read_labeled_site
 from fedkd.data.objects.sites import (
     SERVER_KEY,
@@ -30,6 +43,7 @@ from fedkd.data.objects.sites import (
 )
 from fedkd.data.objects.snapshots import save_schema, save_source
 from fedkd.data.roles.data_profile import ColumnRoles
+from fedkd.data.roles.texts import settle_text
 from fedkd.data.schema import DataSchema
 from fedkd.data.split.partition import numbered_clients
 from fedkd.data.types.dataset_items import Items, is_dataset
@@ -92,9 +106,10 @@ def bind_data(values: Table) -> None:
     columns = _used_columns(values)
 
     def save(site: SiteData) -> str:
+        used = columns and [*columns, *_find_other_headings(site, data)]
         # Unless inference has converted all columns already, the unused ones need not be valid.
-        source = site.source if "source" in vars(site) else replace(site, columns=columns).source
-        spec = save_source(source, root, columns)
+        source = site.source if "source" in vars(site) else replace(site, columns=used).source
+        spec = save_source(source, root, used)
         current_session().arguments[spec] = site.key
         return spec
 
@@ -107,6 +122,18 @@ def bind_data(values: Table) -> None:
         data["transfer"]["source"] = save(public)
     if server:
         values["server"]["source"] = save(server)
+
+
+def _find_other_headings(site: SiteData, data: Table) -> Iterator[str]:
+    """Yield the column in which the reader will find a site's texts, if it lacks the usual one."""
+    roles = role_columns(data | {"labeled": True})
+    frame = site.splits.get("train")
+    headings = list(column_names(frame) or ())
+    names = name_columns(headings, roles.values())
+    if list(wanted_columns(data)) == [roles.get("text")] and roles["text"] not in names:
+        pairs = zip(names, headings, strict=True)
+        free = {name: frame[heading] for name, heading in pairs if name not in roles.values()}
+        yield from filter(None, [find_text_column(free)])
 
 
 def _read_labeled_data(
@@ -184,9 +211,12 @@ def _infer_inputs(clients: Sequence[SiteData], values: Table) -> None:
             None, columns["label"], columns.get("domain", ""), (), input_type, columns.get("group")
         )
         tables, _ = read_site_tables(clients, given)
+        if first.unnamed_shape is None:
+            public = subtable(data, "transfer").get("source")
+            tables, given = settle_text(tables, given, partial(read_public_columns, public))
         roles, left_out, notices = choose_site_roles(clients, tables, given)
         data |= column_settings(roles, roles.input_type, lists_inputs=True) | data
-        warn_all([*notices, *describe_choices(given, roles, left_out, None, tables)])
+        warn_all([*notices, *describe_choices(given, roles, left_out, tables)])
     elif first.input_type:
         data.setdefault("input_type", input_type_for(first.input_type, values))
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -21,7 +22,9 @@ if TYPE_CHECKING:
     from fedkd.app.report.terminal.dry_run import DryRun
     from fedkd.data.bins import Bins
     from fedkd.data.readers.sources import ResolvedSource
-    from fedkd.data.roles.data_profile import Columns, DataProfile
+    from fedkd.data.roles.choices import Prompts
+    from fedkd.data.roles.data_profile import ColumnRoles, Columns, DataProfile, Tables
+    from fedkd.data.roles.label_column import LabelColumn
 
 _MAX_COLUMNS_LENGTH = 480
 _SHARE_OPTIONS = {
@@ -96,10 +99,11 @@ def init(
         divide_files,
         topic_settings,
     )
-    from fedkd.data.roles.choices import choose_bins, choose_roles, choose_text, to_column
+    from fedkd.app.infer.site_roles import read_public_columns
+    from fedkd.data.roles.choices import choose_roles, choose_text, to_column
     from fedkd.data.roles.data_profile import ColumnRoles, read_tables
-    from fedkd.data.roles.features import profile_tables
-    from fedkd.data.roles.options import NO_COLUMN
+    from fedkd.data.roles.features import explain_unused
+    from fedkd.data.roles.texts import settle_text
     from fedkd.topics.data.documents import is_octis
 
     request, limit = _validate(share, public)
@@ -112,29 +116,27 @@ def init(
     has_octis = topics and is_octis(data)
     specs = [data] if has_octis else [source.spec for source in resolved]
     sources = [relative_path(spec, target.parent) for spec in specs]
-    domain = domain or (NO_COLUMN if len(sources) > 1 else None)
     given = ColumnRoles(
         to_column(text),
         label,
-        to_column(domain),
+        to_column(domain or ("" if len(sources) > 1 else None)),
         group=to_column(group),
     )
-    tables = {} if has_octis else read_tables(resolved, given)
+    tables: Tables = {} if has_octis else read_tables(resolved, given)
+    tables, given = settle_text(tables, given, partial(read_public_columns, public))
     transfer = TransferChoice(public, public_samples, backbone)
     if topics:
-        if any((order, edges, given.domain, public_samples, backbone)):
-            message = "$key only takes --text, --label, --group, --clients, --public and --share."
-            raise ScenarioError(message, key="--topics")
+        _refuse_with_topics(order, edges, given.domain, public_samples, backbone)
         given = replace(given, text=None if has_octis else choose_text(tables, given, prompts))
         settings = topic_settings(request, given, topics, divide_corpus(len(sources), clients))
         _init_topics(_with_sources(settings, target, sources) | limit, transfer, target)
         return
     roles, left_out, role_guesses = choose_roles(tables, given, prompts, confirm=interactive)
-    binning, bin_guesses = choose_bins(tables, roles, 0 if order and not edges else edges, prompts)
-    with rescope_error_key("data.label_column", "--label"):
-        profile, left_out = profile_tables(resolved, tables, roles, binning, left_out)
+    column = _read_label(resolved, tables, roles, edges, order=order, prompts=prompts)
+    profile = column.profile
+    left_out = explain_unused(profile, tables, left_out)
     positions, order_guesses = (
-        ({}, []) if binning else choose_order(profile, order, can_ask=can_ask)
+        ({}, []) if profile.bins else choose_order(column, order, can_ask=can_ask)
     )
     transfer = choose_transfer(profile, transfer, target.parent, can_ask=can_ask)
     parts = [
@@ -143,17 +145,21 @@ def init(
     ]
     if interactive and clients is None and profile.domain is None and len(sources) == 1:
         clients = ask_num_clients(profile, transfer)
-    request = replace(
-        request, has_public=transfer.source is not None
-    )  # It may have been asked for.
+    request = replace(request, public=transfer.source)  # It may have been asked for.
     division = divide_files(profile, len(sources), clients, transfer)
     settings = classifier_settings(request, profile, positions, division, transfer) | limit
     with _drafted_schema(request, profile, parts, target, settings) as schema_file:
         draft = render_scenario(_with_sources(settings, target, sources), profile)
         plan = _plan_draft(draft, target)
-    _print_summary(data, profile, plan, left_out, positions=positions)
-    _print_guesses([*role_guesses, *bin_guesses, *order_guesses], schema_file, parts)
+    _print_summary(data, column, plan, left_out, positions=positions)
+    _print_guesses([*role_guesses, *column.guesses, *order_guesses], schema_file, parts)
     _write_scenario(target, draft, plan, schema_file)
+
+
+def _refuse_with_topics(*options: object) -> None:
+    if any(options):
+        message = "$key only takes --text, --label, --group, --clients, --public and --share."
+        raise ScenarioError(message, key="--topics")
 
 
 def _validate(share: str | None, public: str | None) -> tuple[UserRequest, dict[str, Any]]:
@@ -163,6 +169,30 @@ def _validate(share: str | None, public: str | None) -> tuple[UserRequest, dict[
 
     limit = {} if share is None else {"privacy": {"allow": list(shared_entries(share, "--share"))}}
     return UserRequest.of(limit | {"data": {"transfer": {"source": public}}}), limit
+
+
+def _read_label(
+    sources: Sequence[ResolvedSource],
+    tables: Tables,
+    roles: ColumnRoles,
+    bins: int | Bins | None,
+    *,
+    order: str | None,
+    prompts: Prompts | None,
+) -> LabelColumn:
+    """Read the label column. An ``--order`` says that it has classes, and may list them."""
+    from fedkd.data.roles.features import profile_tables
+    from fedkd.data.roles.label_column import read_label_column
+
+    with rescope_error_key("data.label_column", "--label"):
+        return read_label_column(
+            tables,
+            roles,
+            partial(profile_tables, sources, tables, roles),
+            bins=0 if order and not bins else bins,
+            settings={"keep": [name.strip() for name in (order or "").split(",")]},
+            prompts=prompts,
+        )
 
 
 def _read_bins(text: str | None) -> int | Bins | None:
@@ -312,7 +342,7 @@ def _plan_draft(draft: str, target: Path) -> DryRun:
 
 def _print_summary(
     data: Path,
-    profile: DataProfile,
+    column: LabelColumn,
     plan: DryRun,
     left_out: Mapping[str, str],
     *,
@@ -324,6 +354,7 @@ def _print_summary(
     from fedkd.results.formatting import shorten
     from fedkd.text import sanitize
 
+    profile = column.profile
     print_text(f"data      {data}, {profile.num_samples:,} samples")
     if profile.text or profile.inputs.name == "pair":
         print_text(f"texts     {profile.text or ', '.join(profile.features)}")
@@ -336,6 +367,8 @@ def _print_summary(
         names = (name or "the unnamed column" for name in left_out if left_out[name] == reason)
         print_text(f"left out  {sanitize(', '.join(names))} ({reason})")
     print_text(f"labels    {profile.label}: {describe_labels(profile)}")
+    for marker, count in column.unlabeled.items():
+        print_text(f"unlabeled {count:,} rows with {sanitize(marker)}")
     if profile.bins:
         print_text("order     bins of a continuous target; predictions include the expected value")
     else:

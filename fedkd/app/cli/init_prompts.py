@@ -7,7 +7,7 @@ from pathlib import Path
 import typer
 
 from fedkd.app.infer.settings import TransferChoice, default_num_clients, suggest_num_public
-from fedkd.data.readers.cleaning import all_numeric, sort_class_names
+from fedkd.data.readers.cleaning import all_numeric
 from fedkd.data.roles import questions
 from fedkd.data.roles.choices import describe_guess, to_column
 from fedkd.data.roles.data_profile import (
@@ -15,8 +15,8 @@ from fedkd.data.roles.data_profile import (
     Columns,
     DataProfile,
     infer_column_roles,
-    infer_label_order,
 )
+from fedkd.data.roles.label_column import LabelColumn
 from fedkd.data.roles.options import NO_COLUMN
 from fedkd.data.roles.questions import Question
 from fedkd.data.types.image_paths import (
@@ -60,14 +60,14 @@ class TerminalPrompts:
 
 
 def choose_order(
-    profile: DataProfile, order: str | None, *, can_ask: bool
+    column: LabelColumn, order: str | None, *, can_ask: bool
 ) -> tuple[dict[str, Decimal], list[Notice]]:
     """Return the positions of ordinal classes (given, inferred or asked for), and any warning."""
-    names = sort_class_names(profile.class_counts)
+    names = column.classes
     if order is None:
-        if (inferred := infer_label_order(profile.label, names)) is not None:
-            return inferred, []
-        if not (can_ask or profile.text):  # In tables, numbers are usually class codes.
+        if column.positions is not None:
+            return dict(column.positions), []
+        if not (can_ask or column.profile.text):  # In tables, numbers are usually class codes.
             return {}, []
         question = f"Are the classes {', '.join(names)} ordered, like ratings?"
         if not can_ask:

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
+from functools import partial
 from typing import Any
 
 from fedkd.app.infer.inheritance import NO_PARENT, Inheritance
@@ -18,27 +19,32 @@ from fedkd.app.infer.site_roles import (
     PASS_GROUPS,
     choose_site_roles,
     describe_choices,
+    read_public_columns,
     read_site_tables,
 )
 from fedkd.columns.cells import chain_cells
 from fedkd.data.bins import Bins
 from fedkd.data.checks.label_coding import check_classes, require_labels
+from fedkd.data.class_table import ClassTable
+from fedkd.data.config import LabelsConfig
 from fedkd.data.labels import LabelSpec, label_type
 from fedkd.data.objects.conversion import class_column
 from fedkd.data.objects.pandas_metadata import declared_order, label_dtypes
 from fedkd.data.objects.sites import SERVER_KEY, SiteData
 from fedkd.data.readers.cleaning import sort_class_names, to_label
-from fedkd.data.roles.choices import choose_bins, choose_text
+from fedkd.data.roles.choices import choose_text
 from fedkd.data.roles.data_profile import (
     ColumnRoles,
+    DataProfile,
     Tables,
     check_num_classes,
-    infer_label_order,
     merge_columns,
     profile_sources,
     read_tables,
 )
-from fedkd.data.roles.features import IS_CONSTANT, profile_tables
+from fedkd.data.roles.features import IS_CONSTANT, explain_unused, profile_tables
+from fedkd.data.roles.label_column import LabelColumn, describe_classes, read_label_column
+from fedkd.data.roles.texts import settle_text
 from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
@@ -46,6 +52,7 @@ from fedkd.data.schema.extension import extend_draft
 from fedkd.data.schema.readings import describe_readings
 from fedkd.data.types.array import Arrays
 from fedkd.errors import ArgumentError, Notice, closest
+from fedkd.text import sanitize
 
 
 @dataclass(frozen=True)
@@ -55,10 +62,40 @@ class InferredScenario:
     Attributes:
         settings: Its tables.
         notices: The decisions that the user should know about.
+        label: How the label column was read, if the inputs are tables or texts.
     """
 
     settings: dict[str, Any]
     notices: list[Notice]
+    label: LabelColumn | None = None
+
+    def describe_label(self, labels: LabelsConfig) -> list[Notice]:
+        """Say in one line how any label is read, given the final ``labels`` settings."""
+        if (column := self.label) is None:
+            return []
+        name = column.profile.label
+        if labels.bins:
+            text = (
+                f"The label {name!r} is a quantity, in {len(labels.bins) - 1} bins: `predict` "
+                "gives a bin, and `predict_expected` a number."
+            )
+            text += " For class codes, pass `bins=0`." * labels.drafted
+            return [Notice(text, code="inferred_label", column=name, kind="quantity")]
+        classes = labels.keep or column.classes
+        positions = None
+        if labels.resolved_geometry in ("ordinal", "hybrid"):
+            ranks = {name: rank for rank, name in enumerate(classes)}
+            positions = labels.values if isinstance(labels.values, dict) else ranks
+        text = f"The label {name!r} has {describe_classes(classes, positions)}"
+        if labels.resolved_geometry == "onehot":
+            text += ", without an order"
+            if column.positions is None:
+                text += ". If they are ratings, pass `overrides={'labels.geometry': 'ordinal'}`"
+        if column.unlabeled:
+            markers = " or ".join(map(repr, column.unlabeled))
+            text += f". The {sum(column.unlabeled.values()):,} rows with {markers} are unlabeled"
+        kind = "scale" if positions else "classes"
+        return [Notice(sanitize(f"{text}."), code="inferred_label", column=name, kind=kind)]
 
 
 def infer_scenario(
@@ -92,46 +129,32 @@ def infer_scenario(
         ValueError: If the sites do not match each other or the schema.
     """
     tables, codes = read_site_tables(sites, given)
-    sources = [site.source for site in sites]
     clients = [site for site in sites if site.key != SERVER_KEY]
+    if clients[0].unnamed_shape is None:  # The columns of an array or of texts have no roles.
+        own = list(tables.values())[: len(clients)]
+        given = parent.complete_roles(given, list(merge_columns(own)))
+        tables, given = settle_text(tables, given, partial(read_public_columns, request.public))
     client_tables = dict(list(tables.items())[: len(clients)])
     columns = list(merge_columns(list(client_tables.values())))
-    if clients[0].unnamed_shape is None:  # The columns of an array or of texts have no roles.
-        given = parent.complete_roles(given, columns)
     roles, left_out, notices = choose_site_roles(clients, client_tables, given)
     roles, left_out = _keep_needed_columns(
         roles, left_out, columns, parent, keeps_constants=keeps_constants
     )
     label = str(roles.label)
     cells = {site.key: tables[f"`{site.key}`"].get(label, ()) for site in sites}
-    dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
-    if dtypes and bins is None:
-        bins = 0
-    bins, guesses = choose_bins(tables, roles, bins)
-    notices += guesses
-    if not bins:
-        _refuse_ids(label, (cells[site.key] for site in clients), columns)
-        require_labels({site.key: cells[site.key] for site in clients}, label)
     if given.features and any(map(len, cells.values())):  # The columns of npz files are numbered.
         roles = replace(roles, features=_declared_features(given.features, roles, columns, parent))
         declared = {*roles.features, label, roles.group}
         left_out = {name: "not declared as an input" for name in columns if name not in declared}
-    _check_features(sites, tables, roles.features)
-    profile, left_out = profile_tables(
-        sources[: len(clients)], client_tables, roles, bins, left_out, known_classes=parent.classes
+    dtypes = label_dtypes([frame for site in sites for frame in site.frames.values()], label)
+    summarize = partial(_profile_sites, sites, tables, roles, labels=labels, known=parent.classes)
+    column = read_label_column(
+        tables, roles, summarize, bins=0 if dtypes and bins is None else bins, settings=labels
     )
-    if not bins:  # Every run checks the server's classes, whichever entry point it came through.
-        own = dict(zip((site.key for site in clients), profile.site_labels, strict=True))
-        check_classes(own, label, labels, profile.classes)
-    if len(clients) < len(sites) and not bins:
-        pooled = profile_sources(
-            sources, columns, replace(roles, group=None), known_classes=parent.classes
-        )
-        profile = replace(profile, class_counts=pooled.class_counts, numberings=pooled.numberings)
-    class_names = sort_class_names(profile.class_counts)
-    positions, conflicts = declared_order([] if bins else dtypes, class_names)
-    notices += conflicts
-    order = positions or (None if bins else _choose_order(label, class_names, parent))
+    profile = column.profile
+    positions, conflicts = declared_order(dtypes, column.classes)
+    notices += [*column.guesses, *conflicts]
+    order = positions or (None if profile.bins else _choose_order(column, parent))
     division = one_client_per_site(len(clients))
     settings = {"name": "fit", **classifier_settings(request, profile, order, division)}
     parts = list(tables.values())
@@ -141,28 +164,58 @@ def infer_scenario(
     draft = draft and extend_draft(draft, parent.schema)
     if schema or draft:
         settings["data"]["schema"] = schema or draft
-    if not bins:
+    if not profile.bins:
+        class_names = sort_class_names(profile.class_counts)
         settings["labels"]["original"] = _original_labels(
             sites, cells, profile.numberings, class_names, parent.classes.inherited
         )
-    notices += describe_choices(given, roles, left_out, bins, client_tables)
+    left_out = explain_unused(profile, client_tables, left_out)
+    notices += describe_choices(given, roles, left_out, client_tables)
     if draft:
         notices += describe_readings(draft, parts)
         notices += [
             _describe_strings(name, codes[name]) for name in roles.features if name in codes
         ]
-    return InferredScenario(settings, notices)
+    return InferredScenario(settings, notices, column)
 
 
-def _choose_order(
-    label: str, class_names: Sequence[str], parent: Inheritance
-) -> Mapping[str, Decimal] | None:
+def _profile_sites(
+    sites: Sequence[SiteData],
+    tables: Tables,
+    roles: ColumnRoles,
+    bins: Bins | None,
+    *,
+    labels: Mapping[str, Any],
+    known: ClassTable,
+) -> DataProfile:
+    """Check the clients' inputs and labels, and summarize them with the server's classes."""
+    label = str(roles.label)
+    keys = [site.key for site in sites if site.key != SERVER_KEY]
+    sources = [site.source for site in sites]
+    client_tables = dict(list(tables.items())[: len(keys)])
+    columns = list(merge_columns(list(client_tables.values())))
+    if not bins:
+        cells = {key: tables[f"`{key}`"].get(label, ()) for key in keys}
+        _refuse_ids(label, cells.values(), columns)
+        require_labels(cells, label)
+    _check_features(sites, tables, roles.features)
+    profile = profile_tables(sources[: len(keys)], client_tables, roles, bins, known_classes=known)
+    if bins:
+        return profile
+    # Every run checks the server's classes, whichever entry point it came through.
+    check_classes(dict(zip(keys, profile.site_labels, strict=True)), label, labels, profile.classes)
+    if len(keys) == len(sites):
+        return profile
+    pooled = profile_sources(sources, columns, replace(roles, group=None), known_classes=known)
+    return replace(profile, class_counts=pooled.class_counts, numberings=pooled.numberings)
+
+
+def _choose_order(column: LabelColumn, parent: Inheritance) -> Mapping[str, Decimal] | None:
     """Return the positions that the classes' names imply, or None to keep a parent's geometry."""
-    if parent.places(class_names):
+    if parent.places(column.classes):
         return None
-    order = infer_label_order(label, class_names)
     # The parent's geometry then refuses the new classes, and asks for their positions.
-    return order or (None if parent.spec else {})
+    return column.positions or (None if parent.spec else {})
 
 
 def _keep_needed_columns(
@@ -245,6 +298,7 @@ def topic_scenario(
         num_topics: The number of topics.
     """
     tables = read_tables([site.source for site in sites], given)
+    tables, given = settle_text(tables, given, partial(read_public_columns, request.public))
     roles = replace(given, text=choose_text(tables, given), label=given.label or "label")
     settings = topic_settings(request, roles, num_topics, one_client_per_site(len(sites)))
     return InferredScenario({"name": "topics", **settings}, [])

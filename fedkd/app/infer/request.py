@@ -20,7 +20,7 @@ class UserRequest:
     Attributes:
         privacy: The privacy settings, including those of any parent.
         algorithms: The classes of the algorithms, unless the call names none.
-        has_public: Whether there are public samples in a source of their own.
+        public: The unvalidated source of public samples, if they have one of their own.
         has_student: Whether the user has chosen the student's model.
         has_teachers: Likewise for any teacher.
         needs_embeddings: Whether a method reads the teachers' embeddings.
@@ -28,7 +28,7 @@ class UserRequest:
 
     privacy: PrivacyConfig = field(default_factory=PrivacyConfig)
     algorithms: tuple[type[Algorithm], ...] | None = None
-    has_public: bool = False
+    public: Any = field(default=None, compare=False, repr=False)
     has_student: bool = False
     has_teachers: bool = False
     needs_embeddings: bool = False
@@ -46,12 +46,17 @@ class UserRequest:
         return cls(
             parse_config(PrivacyConfig, privacy if isinstance(privacy, dict) else {}, "privacy"),
             _find_algorithms(as_table_list(values.get("algorithm"))),
-            has_public=_table(_table(values, "data"), "transfer").get("source") is not None,
+            public=_table(_table(values, "data"), "transfer").get("source"),
             has_student="model" in student,
             # The sites without a teacher of their own train the student's module.
             has_teachers=bool(teacher.keys() & {"model", "override"}) or "factory" in student,
             needs_embeddings=needs_embeddings(values.get("method")),
         )
+
+    @property
+    def has_public(self) -> bool:
+        """Whether there are public samples in a source of their own."""
+        return self.public is not None
 
     @property
     def needs_network(self) -> bool:

@@ -1,17 +1,20 @@
 """The roles of the columns of sites that were passed from Python, where nobody can be asked."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from typing import Any
 
 from fedkd.columns.cells import categorical_cells
 from fedkd.columns.names import column_name
-from fedkd.data.bins import Bins
 from fedkd.data.objects.pandas_metadata import find_string_codes
-from fedkd.data.objects.sites import SiteData
+from fedkd.data.objects.sites import SiteData, read_site, to_tables
+from fedkd.data.readers.sources import read_all_columns, resolve_sources
 from fedkd.data.roles import questions
 from fedkd.data.roles.choices import choose_roles
 from fedkd.data.roles.data_profile import (
     ColumnRoles,
+    Columns,
     Tables,
     merge_columns,
     read_tables,
@@ -21,7 +24,7 @@ from fedkd.data.roles.groups import describe_repeats
 from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import ValueCounts, count_values
 from fedkd.data.samples import format_truncated
-from fedkd.errors import JOIN_TEXTS, ArgumentError, Notice
+from fedkd.errors import JOIN_TEXTS, ArgumentError, Notice, StructuredError
 
 PASS_GROUPS = (
     "Pass each site as `(X, y, groups)` with one ID per sample, or as a DataFrame or a Dataset of "
@@ -45,6 +48,19 @@ def read_site_tables(
         for name in codes.keys() & columns.keys() if site.frames else ():
             columns[name] = categorical_cells(columns[name], ordered=False)
     return tables, codes
+
+
+def read_public_columns(public: Any) -> Columns:
+    """Return the columns of an unvalidated ``data.transfer.source``, or none if it is unset."""
+    with suppress(StructuredError):  # The run reports it, under the name that the user gave.
+        if isinstance(public, str):
+            (source,) = resolve_sources(public)
+            is_built_in = not (source.files or public.startswith("hub:"))
+            return {} if is_built_in else read_all_columns(source)
+        if public is not None:
+            (site,) = to_tables([read_site(public, "public", "public")], {})
+            return {} if site.tensor_type else read_all_columns(site.source)
+    return {}
 
 
 def choose_site_roles(
@@ -112,18 +128,12 @@ def describe_choices(
     given: ColumnRoles,
     roles: ColumnRoles,
     left_out: Mapping[str, str],
-    bins: Bins | None,
     tables: Tables,
 ) -> list[Notice]:
     """Return the warnings about what was inferred or left out, for a user who was not asked."""
     notices = []
-    if given.label is None and roles.label != "label":
-        notices.append(Notice(f"Took the column {roles.label!r} as the label.", "inferred_label"))
     if given.group is None and roles.group:
         notices.append(_describe_group(roles.group, tables))
-    if bins:
-        text = f"{roles.label!r} is continuous: `predict` gives a bin, `predict_expected` a number."
-        notices.append(Notice(text, "binned_label"))
     for reason in dict.fromkeys(left_out.values()):
         if reason == NAMES_THE_SITE:  # Nothing is lost: each client's model has its intercepts.
             continue

@@ -553,8 +553,9 @@ def _check_pretrained(
             key="teacher.num_train_samples",
         )
     notes = check_pretrained_clients(scenario, federation, teachers)
-    for index, (teacher, client) in enumerate(zip(teachers, federation.clients, strict=True)):
-        if isinstance(teacher, PretrainedTeacher):
+    for index, (model, client) in enumerate(zip(teachers, federation.clients, strict=True)):
+        if isinstance(model, PretrainedTeacher):
+            teacher = model.with_table(federation.class_table)
             table = scenario.plan.teacher.table_key(index, client.name)
             with rescope_error_key("teacher", table):
                 check_pretrained_teacher(

@@ -90,10 +90,9 @@ class SavedParent:
     @cached_property
     def classes(self) -> ClassTable:
         """The label that it predicts for each class, and the other names that its data had."""
-        labels = LabelSpec.load(self.student).decode(self.class_names).tolist()
         renamed = read_parent_settings(self.student)["labels"].get("rename", {})
-        return ClassTable(
-            dict(zip(self.class_names, labels, strict=True)),
+        return replace(
+            ClassTable.of(self.class_names, LabelSpec.load(self.student)),
             renamed={old: str(new) for old, new in renamed.items() if str(new) in self.class_names},
         )
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.class_overlap import as_inline_table, find_lookalikes, unite_classes
+from fedkd.data.class_table import NO_CLASSES, are_placeholders
 from fedkd.data.config import DataConfig
 from fedkd.data.samples import Samples
 from fedkd.data.split.corpus import Corpus, load_unlabeled
@@ -15,7 +16,6 @@ from fedkd.data.split.transfer import TransferSplit, held_out_start, unique_indi
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
-from fedkd.models.teachers.class_names import are_placeholders
 
 NUM_PROBE_TEXTS = 16
 
@@ -59,7 +59,10 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
             raise ScenarioError(message, key=f"labels.{key}")
     clients = tuple(ClientDataset(name, transfer.select([]), transfer.select([])) for name in names)
     server, notes = load_server_data(scenario, classes, transfer, seed)
-    return FederatedData(classes, None, None, clients, transfer, (*warnings, *notes), server)
+    table = NO_CLASSES.with_settings(scenario.labels)
+    return FederatedData(
+        classes, None, None, clients, transfer, (*warnings, *notes), server, class_table=table
+    )
 
 
 def load_server_data(
@@ -79,7 +82,8 @@ def load_server_data(
     if scenario.server is None:
         return None, ()
     empty = transfer.select([])
-    corpus = Corpus(classes, {"train": transfer, "test": empty}, None, None, ())
+    table = NO_CLASSES.with_settings(scenario.labels)
+    corpus = Corpus(classes, {"train": transfer, "test": empty}, None, None, (), class_table=table)
     public = TransferSplit(transfer, empty, ())
     split = split_server_data(
         corpus, public, scenario.data, scenario.labels, scenario.server, seed=seed

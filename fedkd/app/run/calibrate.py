@@ -10,6 +10,7 @@ from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.file_access import check_writable
 from fedkd.calibration import Calibration, DecisionRule, fit_class_weights, fit_to_labels
 from fedkd.data.bins import Bins
+from fedkd.data.class_table import ClassTable
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.labels import LabelSpec
 from fedkd.data.split.corpus import load_labeled
@@ -86,7 +87,8 @@ def calibrate_student(
     names = saved_classifier.load_class_names(student)
     spec = InputSpec.load(student)
     text = text or (spec.columns[0] if spec.input_type == "text" and spec.columns else "text")
-    label = label or LabelSpec.load(student).column
+    predicted = LabelSpec.load(student)
+    label = label or predicted.column
     data = DataConfig(source=source, text_column=text, label_column=label, on_bad_rows="drop")
     if spec.input_type != "text":
         data = data.model_copy(
@@ -99,7 +101,9 @@ def calibrate_student(
         rescope_error_key("data.text_column", "--text"),
         rescope_error_key("data.label_column", "--label"),
     ):
-        dataset, warnings = load_labeled(source, data, labels, names, spec)
+        dataset, warnings = load_labeled(
+            source, data, labels, ClassTable.of(names, predicted), spec
+        )
     num_classes = len(set(dataset.label))
     if num_classes < 2 or len(dataset) < MIN_SAMPLES:
         message = (

@@ -224,16 +224,18 @@ def _read_arguments(student: Path, arguments: Sequence[str], text: str | None) -
         if is_file:
             for file in group:
                 with rescope_error_key("data.text_column", "--text"):
-                    table, warnings = read_table(Path(file), file, columns)
-                notices = [w for w in warnings if isinstance(w, Notice) and w.code == "bad_rows"]
-                num_rows = len(table.inputs) + sum(w.details["count"] for w in notices)
+                    table, warnings = read_table(Path(file), file, columns, finds_text=not text)
+                found = [w for w in warnings if isinstance(w, Notice)]
+                notices = [w for w in found if w.code in ("bad_rows", "other_text_column")]
+                num_rows = len(table.inputs) + sum(w.details.get("count", 0) for w in notices)
+                headings = [w.details["column"] for w in notices if "column" in w.details]
                 with collect_warnings(notices), _suggest_heading(set(table.columns) - set(names)):
                     samples = spec.conform(table.inputs, file)
                 parts.append(
                     InputPart(
                         file,
                         samples,
-                        inputs or [columns.text],
+                        inputs or headings or [columns.text],
                         np.isin(np.arange(num_rows) + 1, table.row_numbers).tolist(),
                         notices,
                     )

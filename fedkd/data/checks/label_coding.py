@@ -6,11 +6,13 @@ from typing import Any
 
 from fedkd.columns.cells import to_cells
 from fedkd.data.checks.quality_checks import canonical_name
+from fedkd.data.class_names import read_rename
 from fedkd.data.class_overlap import as_inline_table, find_lookalikes, group_by_classes
 from fedkd.data.class_table import ClassTable
 from fedkd.data.labels import LabelSpec
-from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_class_name, to_label
+from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label
 from fedkd.data.samples import format_truncated
+from fedkd.data.unlabeled import find_unlabeled
 from fedkd.errors import DataError, Notice
 
 Names = tuple[str, ...]
@@ -25,8 +27,12 @@ def require_labels(cells: Mapping[str, Sequence[Any]], label: str) -> None:
         except TypeError:
             has_labels = False
         if len(values) and not has_labels:
-            message = "$key has no usable label in the column $value."
-            raise DataError(message, key=key, value=label, hint="Label it, or leave it out.")
+            raise _no_labels_error(key, label)
+
+
+def _no_labels_error(key: str, label: str) -> DataError:
+    message = "$key has no usable label in the column $value."
+    return DataError(message, key=key, value=label, hint="Label it, or leave it out.")
 
 
 def check_classes(
@@ -44,16 +50,19 @@ def check_classes(
     Raises:
         DataError: If a site seems to use another coding than the others.
     """
-    rename = settings.get("rename")
-    pairs = rename.items() if isinstance(rename, Mapping) else ()
-    given = {to_class_name(str(old)): str(new) for old, new in pairs}
+    given = read_rename(settings)
     lists = [{given.get(name, name) for name in own} for own in classes.values()]
+    markers = find_unlabeled(set[str]().union(*lists), declared=table.names)
+    lists = [own - markers for own in lists]
     spellings = table.spellings(lists)
     named = {
         key: sort_class_names(spellings.get(name, name) for name in own)
         for key, own in zip(classes, lists, strict=True)
     }
     if not settings.get("keep"):
+        for key, own in named.items():
+            if not own:
+                raise _no_labels_error(key, label)
         suspects = [key for key, own in named.items() if not table.names.issuperset(own)]
         check_coding(named, label, suspects=suspects)
 

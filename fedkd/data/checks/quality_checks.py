@@ -8,7 +8,6 @@ from itertools import chain
 import numpy as np
 
 from fedkd.columns.cells import factorize
-from fedkd.data.class_names import is_unknown_outcome
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.cleaning import to_class_name
 from fedkd.data.readers.sources import Source
@@ -16,6 +15,7 @@ from fedkd.data.readers.tables import Table
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema.draft import infer_type
 from fedkd.data.types.table import TableRows
+from fedkd.data.unlabeled import is_unknown_outcome
 from fedkd.errors import Notice
 from fedkd.text import MISSING_SPELLINGS, NA_MARKERS, normalize_text
 

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.types.dataset_items import (
     Items,
     from_tensor,
@@ -56,6 +57,15 @@ class DatasetLabels:
         is_traced = all(name is not None for _, name in self.pairs)
         return all(self.numberings) and is_traced and not self.is_relabeled
 
+    def is_covered_by(self, table: ClassTable) -> bool:
+        """Return whether some numbering of ``table`` has each label."""
+        return all(any(value in own for own in table.numberings) for value, _ in self.pairs)
+
+    def names_in(self, table: ClassTable) -> Sequence[str | None]:
+        """Return each item's class: its stored one, or else that of its number in ``table``."""
+        numbers = table.numbers or {}
+        return self.stored_names if self.has_names else list(map(numbers.get, self.values))
+
 
 def trace_labels(data: Any, column: str) -> DatasetLabels | None:
     """Find the classes behind numeric labels, or return None if there are no such labels.
@@ -78,36 +88,36 @@ def trace_labels(data: Any, column: str) -> DatasetLabels | None:
     return _trace(data, np.arange(len(values)), values, column)
 
 
-def name_labels(parts: Mapping[str, DatasetLabels]) -> dict[str, Sequence[str | None]]:
-    """Return the class name of each item in several Datasets, which are given by their keys.
+def declare_classes(parts: Mapping[str, DatasetLabels]) -> ClassTable | None:
+    """Return the table that names the labels of several Datasets, which are given by their keys.
 
-    Labels without names of their own take those of the other Datasets. The result is empty if no
-    names fit all labels, but the numbers mean the same everywhere.
+    Returns:
+        The table, or None if no names fit all labels, but the numbers mean the same everywhere.
 
     Raises:
         ValueError: If the labels can be compared neither by name nor by number.
     """
     unnamed = {key: part for key, part in parts.items() if not part.has_names}
-    named = {key: part for key, part in parts.items() if key not in unnamed}
     if unnamed and not _have_common_numbers(parts.values()):
         raise unmatched_classes(next(iter(unnamed)), parts.values())
     is_relabeled = any(part.is_relabeled for part in parts.values())
-    declared = dict(_declared_pairs(parts.values()))
+    declared = _table(parts.values())
     for key, part in unnamed.items():
-        has_more_classes = any(value not in declared for value, _ in part.pairs)
-        if declared and has_more_classes and not (all(part.numberings) or is_relabeled):
+        has_more_classes = declared.names and not part.is_covered_by(declared)
+        if has_more_classes and not (all(part.numberings) or is_relabeled):
             raise unmatched_classes(key, parts.values())  # The others' numbers may have shifted.
-    numbering = dict(_declared_pairs(named.values()))
-    if not named or any(value not in numbering for p in unnamed.values() for value, _ in p.pairs):
-        return {}
-    borrowed = {key: list(map(numbering.get, part.values)) for key, part in unnamed.items()}
-    return {key: borrowed.get(key, part.stored_names) for key, part in parts.items()}
+    table = _table(part for part in parts.values() if part.has_names)
+    is_complete = table.names and all(part.is_covered_by(table) for part in unnamed.values())
+    return table if is_complete else None
 
 
-def match_known_classes(
-    labels: DatasetLabels, known: Numbering, key: str
-) -> Sequence[str | None] | None:
-    """Match one Dataset to the ``known`` classes of a student or a job.
+def name_items(labels: DatasetLabels, table: ClassTable, key: str) -> list[str | None] | None:
+    """Look up the items of one Dataset among the classes of a student or a job.
+
+    Args:
+        labels: The Dataset's labels.
+        table: The classes, with the label of each.
+        key: The name of the Dataset in errors.
 
     Returns:
         The class name of each item, or None if the labels are to be taken as they are.
@@ -115,18 +125,21 @@ def match_known_classes(
     Raises:
         ValueError: If no names can be used, and the Dataset seems to have other numbers.
     """
-    declared = [numbering for numbering in labels.numberings if numbering]
-    names = {name for numbering in declared for name in numbering.values()}
-    shared = names & set(known.values())
+    # These are names, so a folder called 1 is not the class with that number.
+    found = NO_CLASSES.with_classes(table.inherited).look_up(_table([labels]).names)
+    names = set(found.values())
+    shared = names & table.names
     # The folders 1, 2 and 3 overlap with the nameless classes 0, 1 and 2 only by accident.
     shares_names = bool(shared) and (shared == names or not all(map(str.isdigit, shared)))
     if shares_names and labels.has_names:
-        return labels.stored_names
+        return [name and found[name] for name in labels.stored_names]
+    known = {label: name for name, label in table.inherited.items()}
     parts = [DatasetLabels(list(known), [known], list(known.values())), labels]
     if shares_names:
         is_comparable = _have_common_numbers(parts)
     else:  # Only a missing class shows that the numbers may have shifted.
-        is_comparable = labels.is_relabeled or all(len(own) >= len(known) for own in declared)
+        sizes = map(len, filter(None, labels.numberings))
+        is_comparable = labels.is_relabeled or all(size >= len(known) for size in sizes)
     if not is_comparable:
         raise unmatched_classes(key, parts)
     return None
@@ -146,8 +159,8 @@ def unmatched_classes(key: str, parts: Iterable[DatasetLabels]) -> ArgumentError
     )
 
 
-def _declared_pairs(parts: Iterable[DatasetLabels]) -> set[tuple[int, str]]:
-    return {pair for part in parts for numbering in part.numberings for pair in numbering.items()}
+def _table(parts: Iterable[DatasetLabels]) -> ClassTable:
+    return ClassTable(numberings=[numbering for part in parts for numbering in part.numberings])
 
 
 def _is_one_to_one(pairs: Collection[tuple[Any, Any]]) -> bool:
@@ -156,9 +169,9 @@ def _is_one_to_one(pairs: Collection[tuple[Any, Any]]) -> bool:
 
 def _have_common_numbers(parts: Collection[DatasetLabels]) -> bool:
     """Return whether the Datasets declare one numbering, or transform their own ones into one."""
-    if _is_one_to_one(_declared_pairs(parts)):
+    if _table(parts).numbers is not None:
         return True
-    if not _is_one_to_one(_declared_pairs(part for part in parts if part.has_names)):
+    if _table(part for part in parts if part.has_names).numbers is None:
         return False
     pairs = {pair for part in parts for pair in part.pairs}
     names = {name for _, name in pairs}

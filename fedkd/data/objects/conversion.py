@@ -11,11 +11,12 @@ import pandas as pd
 
 from fedkd._utils.imports import import_optional
 from fedkd.columns.dataframes import is_dataframe, is_records, to_pandas
+from fedkd.data.class_table import ClassTable
 from fedkd.data.objects.classes import (
     UNLABELED,
     DatasetLabels,
-    match_known_classes,
-    name_labels,
+    declare_classes,
+    name_items,
     trace_labels,
     unmatched_classes,
 )
@@ -189,7 +190,8 @@ def to_frames(parts: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str
     column = settings.get("label_column", "label")
     traced = {key: trace_labels(to_pandas(part), column) for key, part in parts.items()}
     labels = {key: part for key, part in traced.items() if part is not None}
-    names = name_labels(labels)
+    table = declare_classes(labels)
+    names = {key: part.names_in(table) for key, part in labels.items()} if table else {}
     # These are saved with their own `ClassLabel`, so their numbers cannot be used without it.
     stored = [key for key in labels if is_arrow_dataset(parts[key]) and any(labels[key].numberings)]
     if stored and not names and len(stored) < len(labels):
@@ -214,9 +216,9 @@ def to_client_frame(data: Any, key: str, settings: Mapping[str, Any]) -> Any:
     items = read_split(data, key)
     frame = to_frame(items, settings)
     column = settings.get("label_column", "label")
-    expected = dict(enumerate(settings.get("class_names", ())))
+    expected = {name: number for number, name in enumerate(settings.get("class_names", ()))}
     labels = trace_labels(items, column) if isinstance(items, Items) and expected else None
-    names = None if labels is None else match_known_classes(labels, expected, key)
+    names = None if labels is None else name_items(labels, ClassTable(expected), key)
     return frame if names is None else frame.assign(**{column: names})
 
 

@@ -1,11 +1,13 @@
 """Reader for datasets on the Hugging Face Hub."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from fedkd._utils.imports import import_optional
+from fedkd.data.readers.exports import resolve_votes
 from fedkd.data.readers.files import read_stored_dataset
 from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
@@ -14,34 +16,39 @@ _COMMIT = re.compile("[0-9a-f]{40}")
 _SPEC = re.compile(r"hub:(?P<path>[^:@]+)(:(?P<name>[^:@]+))?(@(?P<revision>[^:@]+))?")
 
 
-def read_hub(
-    spec: str, columns: ColumnNames, splits: Sequence[str]
-) -> tuple[dict[str, RawTable], tuple[str, ...]]:
+def open_hub(
+    spec: str, label: str | None
+) -> dict[str, tuple[str, Callable[[ColumnNames], RawTable]]]:
     """Load ``hub:owner/name[:configuration][@revision]`` from the Hub or its local cache.
 
+    Args:
+        spec: The dataset.
+        label: The name of its label column, if one will be read.
+
     Returns:
-        The requested splits, and the names of all available splits.
+        For each split, its name in messages and a function that reads its selected columns.
 
     Raises:
-        DataError: If a column or the "train" split is missing, or if loading fails.
+        DataError: If the "train" split is missing, or if loading fails.
     """
     loaded = _load(spec)
     if "train" not in loaded:
         message = f"The dataset $value in $key has no 'train' split, only {', '.join(loaded)}."
         raise DataError(message, key="data.source", value=spec)
     test = loaded.get("test")
-    if test and columns.label in test.features and all(y == -1 for y in test[columns.label]):
+    if test and label in test.features and all(y == -1 for y in test[label]):
         loaded["unlabeled_test"] = loaded.pop("test")  # GLUE hides its test labels
-    tables = {
-        split: read_stored_dataset(loaded[split], f"{spec}:{split}", columns)
-        for split in loaded
-        if split in splits
-    }
-    return tables, tuple(loaded)
+
+    def read(split: str, columns: ColumnNames) -> RawTable:
+        return resolve_votes(
+            read_stored_dataset(loaded[split], f"{spec}:{split}", columns), columns
+        )
+
+    return {split: (f"{spec}:{split}", partial(read, split)) for split in loaded}
 
 
 def hub_commit(spec: str) -> str | None:
-    """Load a dataset like :func:`read_hub` and return its commit hash, or None if unknown."""
+    """Load a dataset like :func:`open_hub` and return its commit hash, or None if unknown."""
     return _cached_commit(_load(spec))
 
 

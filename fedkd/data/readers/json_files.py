@@ -3,17 +3,13 @@
 import json
 from collections.abc import Iterator
 from pathlib import Path
-from statistics import multimode
 from typing import Any
 
 from fedkd._utils.nesting import NestingError, parse_json
+from fedkd.data.readers.exports import flatten_task
 from fedkd.data.readers.rows import pack
-from fedkd.data.readers.tables import TIED_VOTES, ColumnNames, RawTable
+from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
-
-
-class _Tie(list[str]):
-    """The empty list of labels of a task whose annotators have no majority."""
 
 
 def read_json_records(
@@ -27,7 +23,7 @@ def read_json_records(
         if path.suffix.lower() == ".json":
             _refuse_wrapped_records("".join(non_empty), origin)
         records = [_parse_record(line, is_alone=not columns.infer_labels) for line in non_empty]
-    records = [_resolve_annotations(r) if isinstance(r, dict) else None for r in records]
+    records = [flatten_task(r) if isinstance(r, dict) else None for r in records]
     names = list(dict.fromkeys(key for record in records if record for key in record))
     if not names:
         raise ValueError("no line is a JSON object")
@@ -38,9 +34,6 @@ def read_json_records(
         for key, index in columns.find(names, origin).items()
     }
     row_errors = {row: "no JSON object" for row, record in enumerate(records) if not record}
-    for row, cell in enumerate(values.get("label", ()) if columns.label_required else ()):
-        if isinstance(cell, _Tie):
-            row_errors[row] = TIED_VOTES
     return RawTable(tuple(columns.name(names)), values, row_errors)
 
 
@@ -52,40 +45,6 @@ def _refuse_wrapped_records(text: str, origin: str) -> None:
             message = "The file is one JSON object with records under $value, rather than a list."
             hint = f"Extract them with `pd.json_normalize(json.load(file)[{name!r}])`."
             raise DataError(message, value=name, file=origin, code="wrapped_records", hint=hint)
-
-
-def _resolve_annotations(record: dict[str, Any]) -> dict[str, Any]:
-    """Flatten a Label Studio task, and clear labels that a Prodigy annotator did not accept."""
-    match record:
-        case {"answer": "ignore", "_task_hash": _}:
-            return record | dict.fromkeys(record.keys() & {"label", "accept", "answer"})
-        case {"answer": "reject" | "ignore"}:
-            return record | dict.fromkeys(record.keys() & {"label", "accept"})
-        case {"data": dict(data), "annotations": list(annotations)}:
-            votes: dict[str, list[tuple[str, ...]]] = {}
-            for annotation in annotations:
-                for name, chosen in _read_choices(annotation).items():
-                    votes.setdefault(name, []).append(tuple(sorted(chosen)))
-            return data | {name: _majority(cast) for name, cast in votes.items()}
-    return record
-
-
-def _read_choices(annotation: object) -> dict[str, set[str]]:
-    """Return what one annotator of a Label Studio task has chosen, by question."""
-    choices: dict[str, set[str]] = {}
-    if isinstance(annotation, dict) and not annotation.get("was_cancelled"):
-        for result in annotation.get("result") or ():
-            match result:
-                case {"value": {"choices": chosen} | {"rating": chosen}}:
-                    new = map(str, chosen if isinstance(chosen, list) else [chosen])
-                    choices.setdefault(result.get("from_name", "label"), set()).update(new)
-    return choices
-
-
-def _majority(votes: list[tuple[str, ...]]) -> list[str]:
-    """Return the labels that most annotators have chosen. One who chose none has abstained."""
-    first, *tied = multimode(filter(None, votes)) or [()]
-    return _Tie() if tied else list(first)
 
 
 def _parse_record(line: str, *, is_alone: bool = True) -> dict[str, Any] | None:

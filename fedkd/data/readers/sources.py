@@ -2,8 +2,9 @@
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,7 @@ from fedkd._utils.folder_names import from_folder_name
 from fedkd._utils.logs import is_printable
 from fedkd._utils.nesting import parse_json
 from fedkd._utils.session import current_session
+from fedkd.columns.typical_names import describe_text_column, find_text_column
 from fedkd.data.bins import bin_names
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import (
@@ -24,13 +26,15 @@ from fedkd.data.catalog.recipes import (
     unknown_name_error,
 )
 from fedkd.data.readers.cleaning import HOLD_OUT_HINT, clean_tables, to_class_name
+from fedkd.data.readers.exports import resolve_votes
 from fedkd.data.readers.generated import generate_moods
-from fedkd.data.readers.hub import hub_commit, read_hub
+from fedkd.data.readers.hub import hub_commit, open_hub
 from fedkd.data.readers.images import METADATA_FILES, find_images
 from fedkd.data.readers.tables import (
     IMPORTED_SUFFIXES,
     NPZ_SUFFIX,
     SUFFIXES,
+    AllColumns,
     ColumnNames,
     RawTable,
     Table,
@@ -47,6 +51,7 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import DataError, closest
 
 Points = dict[str, tuple[float, ...]]
+_Reader = Callable[[ColumnNames], RawTable]
 _SHARD = re.compile(r"(.+)-\d{5}-of-(\d{5})(-[0-9a-f]+)?")
 _SPARK_PART = re.compile(r"part-\d{5}\b")
 _SPLIT_NAME = re.compile(r"(?<![a-z])(train|test)(ing|set)?(?![a-z])", re.IGNORECASE)
@@ -56,6 +61,7 @@ _DATASET_MARKER = "state.json"
 _COMPRESSED = (".gz", ".zip", ".bz2", ".xz", ".zst")
 _METADATA_NAME = re.compile(r"labels(_.*)?|metadata")
 _RECORDS = re.compile(r"\s*(\[\s*\{|\{.*\}\s*\n\s*\{)")
+_TEXT_KEY = "data.text_column"
 _NUM_PROBED_BYTES = 2**20  # must cover the first line of JSON Lines
 
 
@@ -70,6 +76,7 @@ class ResolvedSource:
         entry: Recipe, if this is a named dataset.
         tables: The Arrow table of each split, if the data are in memory.
         key: The name of the Python argument that it was passed as, if any.
+        finds_text: Whether its texts may have another heading than the selected one.
     """
 
     name: str
@@ -78,6 +85,7 @@ class ResolvedSource:
     entry: Recipe | None = None
     tables: Mapping[str, Any] = field(default_factory=dict)
     key: str | None = None
+    finds_text: bool = False
 
     @property
     def has_default_columns(self) -> bool:
@@ -102,9 +110,13 @@ class ResolvedSource:
         from fedkd.data.readers import files  # noqa: PLC0415  # imports pyarrow
 
         if self.tables:
-            return files.read_arrow_table(self.tables[split], origin, columns)
+            return resolve_votes(
+                files.read_arrow_table(self.tables[split], origin, columns), columns
+            )
         try:
-            return files.read_files(self.files[split], origin, columns, split)
+            return resolve_votes(
+                files.read_files(self.files[split], origin, columns, split), columns
+            )
         except DataError as error:
             if self.key and error.file:  # `origin` is then an argument, such as `sites[0]`.
                 error.add_hint(f"The file is {self.files[split][0]}.")
@@ -258,18 +270,15 @@ def read_source(
     if resolved.spec.startswith(BUILT_IN_PREFIXES):
         sets = generate_vectors(resolved.name, columns, seed)
         return Source(resolved.name, sets, CLASS_NAMES[resolved.name], None, None, (), tuple(sets))
-    if resolved.spec.startswith("hub:"):
-        raw, available = read_hub(resolved.spec, columns, splits)
-        origins = {split: f"{resolved.spec}:{split}" for split in raw}
-        names = None
-    else:
-        available = tuple(resolved.files or resolved.tables)
-        origins = {split: resolved.origin(split) for split in available if split in splits}
-        raw = {}
-        for split, origin in origins.items():
-            known = columns.with_spellings(name for table in raw.values() for name in table.columns)
-            raw[split] = _read_split(resolved, split, origin, known)
-        names = _read_label_names(resolved, columns, raw["train"])
+    readers = _list_splits(resolved, columns.label)
+    available = tuple(readers)
+    origins = {split: origin for split, (origin, _) in readers.items() if split in splits}
+    raw: dict[str, RawTable] = {}
+    for split, origin in origins.items():
+        known = columns.with_spellings(name for table in raw.values() for name in table.columns)
+        read = readers[split][1]
+        raw[split] = _read_own_text(read, known, origin) if resolved.finds_text else read(known)
+    names = _read_label_names(resolved, columns, raw["train"])
     if columns.bins:
         names = bin_names(columns.bins)
         midpoints = [((low + high) / 2,) for low, high in pairwise(columns.bins)]
@@ -290,8 +299,66 @@ def read_source(
     return replace(source, has_numbers=bool(classes and not names))
 
 
+def read_each[T](sources: Sequence[ResolvedSource], read: Callable[[ResolvedSource], T]) -> list[T]:
+    """Apply ``read`` to all ``sources``. If one has the text column, the others may have their own.
+
+    Raises:
+        DataError: If none has that column, which is then probably misspelled, or if ``read`` fails.
+    """
+    results: dict[int, T] = {}
+    errors = []
+    for index, source in enumerate(sources):
+        try:
+            results[index] = read(source)
+        except DataError as error:
+            if error.key != _TEXT_KEY:
+                raise
+            errors.append(error)
+    if errors and not results:
+        raise errors[0]
+    return [
+        results[index] if index in results else read(replace(source, finds_text=True))
+        for index, source in enumerate(sources)
+    ]
+
+
+def read_all_columns(source: ResolvedSource) -> Mapping[str, Sequence[Any]]:
+    """Return the training columns of a file, a table or a Hub dataset by name, without cleaning."""
+    return _list_splits(source, None)["train"][1](AllColumns()).values
+
+
+def _list_splits(source: ResolvedSource, label: str | None) -> dict[str, tuple[str, _Reader]]:
+    """Return the name in messages and the reader of each split, given any ``label`` column."""
+    if source.spec.startswith("hub:"):
+        return open_hub(source.spec, label)
+    origins = {split: source.origin(split) for split in source.files or source.tables}
+    return {s: (origin, partial(_read_split, source, s, origin)) for s, origin in origins.items()}
+
+
+def _read_own_text(read: _Reader, columns: ColumnNames, origin: str) -> RawTable:
+    """Read the selected ``columns``, and the texts under their own heading if that differs."""
+    try:
+        return read(columns)
+    except DataError as error:
+        if error.key != _TEXT_KEY:
+            raise
+        cells = read(AllColumns()).values
+        roles = (columns.label, columns.domain, columns.group, *columns.ignored)
+        text = find_text_column({name: own for name, own in cells.items() if name not in roles})
+        if text is None or columns.text in columns.name(list(cells)):
+            raise
+    table = read(replace(columns, text=text))
+    notice = describe_text_column(origin, text, columns.text)
+    return replace(table, warnings=(*table.warnings, notice))
+
+
 def read_table(
-    path: Path, origin: str, columns: ColumnNames, class_names: Sequence[str] | None = None
+    path: Path,
+    origin: str,
+    columns: ColumnNames,
+    class_names: Sequence[str] | None = None,
+    *,
+    finds_text: bool = False,
 ) -> tuple[Table, tuple[str, ...]]:
     """Read a single data file, and return it with any warnings.
 
@@ -300,6 +367,7 @@ def read_table(
         origin: Name to show in messages instead of the path, which may be confidential.
         columns: Columns to read.
         class_names: The valid labels, or None to accept any.
+        finds_text: Whether the texts may have another heading than the selected one.
 
     Raises:
         DataError: If the file is unreadable or has invalid rows, such as rows with a label outside
@@ -307,8 +375,11 @@ def read_table(
     """
     from fedkd.data.readers.files import read_files  # noqa: PLC0415  # imports pyarrow
 
-    raw = {"rows": read_files([path], origin, columns)}
-    tables, warnings = clean_tables(raw, {"rows": origin}, columns, class_names)
+    def read(columns: ColumnNames) -> RawTable:
+        return resolve_votes(read_files([path], origin, columns), columns)
+
+    raw = _read_own_text(read, columns, origin) if finds_text else read(columns)
+    tables, warnings = clean_tables({"rows": raw}, {"rows": origin}, columns, class_names)
     return tables["rows"], warnings
 
 

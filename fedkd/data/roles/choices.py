@@ -5,16 +5,10 @@ any other, a guess is taken, and a warning names the option that changes it. Onl
 guessed, such as the label, is an error.
 """
 
-import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Protocol
 
-import numpy as np
-
-from fedkd.columns.cells import Categorical, chain_cells
-from fedkd.columns.people import select_people
-from fedkd.data.bins import Bins, quantile_bins
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.roles import groups, questions
 from fedkd.data.roles.data_profile import (
@@ -35,9 +29,6 @@ from fedkd.data.types.image_paths import (
 )
 from fedkd.data.types.vector_cells import refuse_vector_columns
 from fedkd.errors import JOIN_TEXTS, DataError, Notice
-
-_MIN_BINS = 3
-_MAX_BINS = 20
 
 
 class Prompts(Protocol):
@@ -178,53 +169,6 @@ def _check_columns(tables: Tables, columns: Columns, given: ColumnRoles) -> None
             is_array = not any(map(len, table.values()))  # Its reader checks the names.
             if name and name not in table and not (is_array and flag == "--group"):
                 raise unknown_name_error(f"column in {file}", flag, name, table)
-
-
-def choose_bins(
-    tables: Tables, roles: ColumnRoles, num_bins: int | Bins | None, prompts: Prompts | None = None
-) -> tuple[Bins | None, list[Notice]]:
-    """Return the bins of a continuous label, or None if it has classes, and any warning.
-
-    Args:
-        tables: The columns of each file.
-        roles: The columns' roles.
-        num_bins: The value of ``--bins``, where 0 means classes, or None to infer it.
-        prompts: Whom to ask, if anyone.
-    """
-    if isinstance(num_bins, Bins):
-        return num_bins, []
-    is_categorical = any(isinstance(t.get(str(roles.label)), Categorical) for t in tables.values())
-    if num_bins == 0 or roles.label is None or (num_bins is None and is_categorical):
-        return None, []
-    cells = chain_cells(table[roles.label] for table in tables.values() if roles.label in table)
-    target = questions.read_target(cells, questions.target_schema(tables.values(), roles))
-    if target is None and num_bins is None:
-        return None, []
-    if target is None or num_bins == 1:
-        message = f"$key is $value, but it needs two or more bins and numbers in {roles.label!r}."
-        hint = f"Pass {option('--bins', '0')} for classes."
-        raise DataError(message, key="--bins", value=num_bins, hint=hint)
-    has_number = ~np.isnan(target)
-    target = target[has_number]
-    if num_bins is None:
-        num_bins = default_num_bins(len(target))
-        is_table = bool(roles.features) and roles.input_type == "table"
-        is_continuous = questions.is_continuous(roles.label, target, is_table=is_table)
-        if is_continuous is None:
-            text = f"Are the {len(set(target))} values of {roles.label!r} amounts, not class codes?"
-            if prompts is None:
-                return None, [describe_guess(Question(text, "--bins", (str(num_bins), "0"), "0"))]
-            is_continuous = prompts.confirm(text)
-        if not is_continuous:
-            return None, []
-    labeled = [table for table in tables.values() if roles.label in table]
-    people = select_people(groups.find_row_people(labeled, roles), has_number)
-    return quantile_bins(target, num_bins, people), []
-
-
-def default_num_bins(num_samples: int) -> int:
-    """Suggest a number of bins, growing with the cube root of the data as in a histogram."""
-    return min(max(round(math.cbrt(num_samples) * 2 / 3), _MIN_BINS), _MAX_BINS)
 
 
 def _ask(

@@ -1,23 +1,28 @@
 """Detection of the column roles and the class order of a dataset."""
 
-import re
-import tomllib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from decimal import Decimal
 from itertools import chain, filterfalse, permutations
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import IDENTIFIER, matches, name_columns
+from fedkd.columns.typical_names import (
+    DOMAINS,
+    NAMES,
+    TABLE_NAMES,
+    choose_text_column,
+    is_metadata,
+    only_match,
+)
 from fedkd.data.bins import Bins
 from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
-from fedkd.data.readers.sources import ResolvedSource, read_source
+from fedkd.data.readers.exports import RESPONSES, is_annotated
+from fedkd.data.readers.sources import ResolvedSource, read_each, read_source
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
 from fedkd.data.roles.options import option
 from fedkd.data.roles.value_counts import (
@@ -39,12 +44,6 @@ from fedkd.errors import JOIN_TEXTS, DataError
 Columns = Mapping[str, Sequence[Any]]
 Tables = Mapping[str, Columns]  # the columns of each file, by its name
 
-_PATTERNS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-NAMES = _PATTERNS["columns"]
-TABLE_NAMES = _PATTERNS["table"]
-_SCALES = _PATTERNS["scales"]
-_DOMAINS = [f"{name}( name| id)?" for name in NAMES["domain"]]
-_AMOUNT = re.compile(r"(\d+)[\s_-]+([^\W\d]+?)s?")  # "1 star", "2 stars"
 MAX_LEVELS = 11  # a scale from 0 to 10
 MAX_CLASSES = 200  # A column with more values is only the label if an option or its name says so.
 MAX_NAMED_CLASSES = 1000
@@ -219,7 +218,7 @@ def infer_column_roles(columns: Columns, known: ColumnRoles) -> ColumnRoles:
     taken = {known.text, known.label, known.domain}
     text = known.text or _find_text({n: c for n, c in counts.items() if n not in taken})
     candidates = {name: count for name, count in counts.items() if name not in (*taken, text)}
-    label = known.label or _find_label(candidates)
+    label = known.label or _find_label(candidates, columns)
     candidates.pop(str(label), None)
     domain = _find_domain(candidates) if known.domain is None else known.domain or None
     return ColumnRoles(text, label, domain)
@@ -244,10 +243,14 @@ def _infer_table_roles(
     domain = _find_domain(sites) if known.domain is None else known.domain or None
     names = [n for n in counts if n != domain and not is_identifier(n, counts[n])]
     few = [name for name in names if has_few_values(counts[name])]
-    rankings = [[n for n in names if matches(n, typical)] for typical in TABLE_NAMES["label"]]
+    suggestions = _find_suggestions(counts, columns)
+    # In a table, a plain "Prediction" usually names the outcome that is to be predicted.
+    own = [name for name in names if name not in suggestions or matches(name, "predictions?")]
+    rankings = [[n for n in own if matches(n, typical)] for typical in TABLE_NAMES["label"]]
     rankings[2:] = ([n for n in found if n in few] for found in rankings[2:])  # y may be a position
-    rankings += [[n] for n in names[-1:] + names[:1] if n in few and not is_metadata(n)]
-    label = known.label or _only_match(*rankings, few)
+    rankings.insert(0, [name for name in own if is_annotated(columns[name])])
+    rankings += [[n] for n in own[-1:] + own[:1] if n in few and not is_metadata(n)]
+    label = known.label or only_match(*rankings, [name for name in few if name in own])
     labels = columns.get(str(label), ())
     num_labels, label_codes = encode_spellings(labels)
     # Names that never repeat match any precise measurement one to one, and have no order to test.
@@ -369,7 +372,7 @@ def profile_sources(
         names = replace(names, inputs_required=not is_table or len(sources) == 1)
     elif roles.input_type != "table":
         names = replace(names, input_type=roles.input_type)
-    loaded = [read_source(source, names, ("train",)) for source in sources]
+    loaded = read_each(sources, lambda source: read_source(source, names, ("train",)))
     tables = [source.tables["train"] for source in loaded]
     classes = known_classes.with_sources(source.class_names for source in loaded)
     counts = [Counter(table.label or ()) for table in tables]
@@ -448,70 +451,38 @@ def check_num_classes(label: str, counts: Counter[str], others: Sequence[str]) -
     raise DataError(message, key="--label", value=label, hint=remedy.strip() or None)
 
 
-def is_metadata(name: str) -> bool:
-    """Return whether a name suggests an ID, a time or an origin rather than content."""
-    return name[0] == "_" or matches(name, NAMES["metadata"], *_DOMAINS)
-
-
 def _find_text(candidates: Mapping[str, ValueCounts]) -> str | None:
-    """Guess the text column among the mostly non-empty ones: by name, or by far the most words."""
-    words = {
-        name: count.words_per_row
-        for name, count in candidates.items()
-        if 2 * count.num_empty < count.num_rows and not is_metadata(name)
-    }
-    named = [[name for name in words if matches(name, typical)] for typical in NAMES["text"]]
-    return _only_match(*named, [n for n in words if 1.5 * words[n] > max(words.values())])
+    """Guess the text column among the mostly non-empty ones."""
+    filled = {name: c for name, c in candidates.items() if 2 * c.num_empty < c.num_rows}
+    return choose_text_column({name: count.words_per_row for name, count in filled.items()})
 
 
-def _find_label(candidates: Mapping[str, ValueCounts]) -> str | None:
-    """Guess the label column: by name, or else as the only categorical column."""
+def _find_label(candidates: Mapping[str, ValueCounts], columns: Columns) -> str | None:
+    """Guess the label column: by name, or else as the only categorical column.
+
+    If annotators have answered some columns, it is one of those. It is never a model's suggestion.
+    """
     sizes = {name: count.num_values for name, count in candidates.items()}
     if sizes.get("label") == 1 and "answer" in candidates and candidates["answer"]["reject"]:
         return "answer"  # Prodigy's binary annotation of a single label
     usable = [name for name, size in sizes.items() if size <= MAX_CLASSES or name == "label"]
-    named = [[name for name in usable if matches(name, typical)] for typical in NAMES["label"]]
+    answered = [name for name in candidates if is_annotated(columns[name])]
+    suggestions = _find_suggestions(candidates, columns)
+    usable = answered or [name for name in usable if name not in suggestions]
+    questions = {name: name.removesuffix(RESPONSES) for name in usable}
+    named = [[n for n in usable if matches(questions[n], typical)] for typical in NAMES["label"]]
     categorical = [name for name in usable if 2 <= sizes[name] <= candidates[name].num_rows / 2]
-    return _only_match(*named, [name for name in categorical if not is_metadata(name)])
+    return only_match(*named, [name for name in categorical if not is_metadata(name)], answered)
 
 
-def _only_match(*rankings: Sequence[str]) -> str | None:
-    """Return the name in the first non-empty list, or None if that list has several."""
-    names: Sequence[str] = next(filter(None, rankings), ())
-    return names[0] if len(names) == 1 else None
+def _find_suggestions(counts: Mapping[str, ValueCounts], columns: Columns) -> set[str]:
+    """Return the columns with a model's outputs and, beside those, any score between 0 and 1."""
+    found = {name for name in columns if matches(name, NAMES["suggestion"], NAMES["export"])}
+    scores = [name for name in counts if found and matches(name, "(.* )?score")]
+    return found | {n for n in scores if (abs(counts[n].numbers - 0.5) <= 0.5).all()}
 
 
 def _find_domain(candidates: Mapping[str, ValueCounts]) -> str | None:
     """Guess the domain column: one with a typical name, few distinct values and none missing."""
     usable = [n for n, c in candidates.items() if not c.num_empty and 2 <= len(c) <= _MAX_DOMAINS]
-    return next((name for typical in _DOMAINS for name in usable if matches(name, typical)), None)
-
-
-def infer_label_order(column: str, names: Sequence[str]) -> dict[str, Decimal] | None:
-    """Return the position of each class: empty if they are unordered, and None if it is unclear.
-
-    Quantities ("1 star") and common scales are ordinal. For numbers, the ``column`` name decides.
-    """
-    if len(names) < 3:
-        return {}
-    if all_numeric(names):
-        values = {name: Decimal(name) for name in names}
-        if matches(column, NAMES["ordinal"]) or min(values.values()) == -max(values.values()):
-            return values
-        are_indices = set(values.values()) == set(range(len(names))) or len(names) > MAX_LEVELS
-        return {} if are_indices or matches(column, NAMES["nominal"]) else None
-    found = {name: _AMOUNT.fullmatch(name.lower()) for name in names}
-    amounts = {name: match for name, match in found.items() if match}
-    if len(amounts) == len(names) and len({match[2] for match in amounts.values()}) == 1:
-        return {name: Decimal(match[1]) for name, match in amounts.items()}
-    for levels in _SCALES["levels"]:
-        ranked = {
-            (index, strength if 2 * index >= len(levels) else -strength): name
-            for index, level in enumerate(levels)
-            for modifier, strength in (_SCALES["modifiers"] | {"": 0}).items()
-            for name in names
-            if matches(name, f"{modifier} ?({level})")
-        }
-        if len(ranked) == len(names):
-            return {ranked[rank]: Decimal(index) for index, rank in enumerate(sorted(ranked))}
-    return {}
+    return next((name for typical in DOMAINS for name in usable if matches(name, typical)), None)

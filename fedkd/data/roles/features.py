@@ -7,13 +7,13 @@ from typing import Any
 
 from fedkd.columns.cells import to_cells
 from fedkd.columns.names import matches
+from fedkd.columns.typical_names import TABLE_NAMES
 from fedkd.data.bins import Bins
 from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.readers.conforming import similar_columns
 from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.roles import questions
 from fedkd.data.roles.data_profile import (
-    TABLE_NAMES,
     ColumnRoles,
     Columns,
     DataProfile,
@@ -130,27 +130,29 @@ def profile_tables(
     tables: Tables,
     roles: ColumnRoles,
     bins: Bins | None,
-    left_out: Mapping[str, str],
     *,
     known_classes: ClassTable = NO_CLASSES,
-) -> tuple[DataProfile, dict[str, str]]:
-    """Summarize the data in its chosen roles, and say why each unused column is left out.
+) -> DataProfile:
+    """Summarize the data in its chosen roles.
 
     Args:
         sources: The datasets, such as one file per site.
         tables: Their columns.
         roles: The columns to read.
         bins: The bins of the label, if it is continuous.
-        left_out: The reasons that are already known, by column.
         known_classes: Those of a parent, which count even without samples.
     """
-    columns = merge_columns(list(tables.values()))
+    columns = list(merge_columns(list(tables.values())))
     label_schema = questions.target_schema(tables.values(), roles) if bins else None
-    profile = profile_sources(
-        sources, list(columns), roles, bins, label_schema, known_classes=known_classes
-    )
+    return profile_sources(sources, columns, roles, bins, label_schema, known_classes=known_classes)
+
+
+def explain_unused(
+    profile: DataProfile, tables: Tables, left_out: Mapping[str, str]
+) -> dict[str, str]:
+    """Say why each unused column of ``tables`` is left out, beyond those in ``left_out``."""
     names = [name for name in profile.unused if name not in left_out]
-    return profile, {**left_out, **_explain_unused(names, columns, profile)}
+    return {**left_out, **_explain_unused(names, merge_columns(list(tables.values())), profile)}
 
 
 def _explain_unused(names: Sequence[str], columns: Columns, profile: DataProfile) -> dict[str, str]:

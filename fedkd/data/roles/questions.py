@@ -10,19 +10,13 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd.columns.cells import chain_cells, to_cells
 from fedkd.columns.names import matches
+from fedkd.columns.typical_names import NAMES, TABLE_NAMES, is_metadata
 from fedkd.data.readers.cleaning import are_votes, to_target
 from fedkd.data.roles.data_profile import (
-    MAX_CLASSES,
-    MAX_GUESSED_CLASSES,
-    MAX_LEVELS,
-    MAX_NAMED_CLASSES,
-    NAMES,
-    TABLE_NAMES,
     ColumnRoles,
     Columns,
     has_few_values,
     infer_column_roles,
-    is_metadata,
 )
 from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import count_values
@@ -130,40 +124,6 @@ def read_target(cells: Sequence[Any], schema: DataSchema | None = None) -> Float
     is_numeric = num_distinct >= _MIN_NUMERIC_FRACTION * (num_distinct + len(words - {"", "None"}))
     target[np.isin(target, codes)] = np.nan
     return target if is_numeric and num_distinct > 1 else None
-
-
-def is_continuous(label: str, target: Float64Array, *, is_table: bool) -> bool | None:
-    """Guess whether numeric labels are a quantity rather than class codes. None means unclear.
-
-    Args:
-        label: Name of the label column.
-        target: Its numbers, shape (num_samples,).
-        is_table: Whether the inputs are table rows. Texts and images often have many classes.
-
-    Example:
-        >>> most_intents = np.repeat(np.delete(np.arange(77.0), [0, 30]), 2)
-        >>> [is_continuous("label", most_intents, is_table=table) for table in (False, True)]
-        [False, True]
-    """
-    values = np.unique(target)
-    if len(values) <= MAX_LEVELS:
-        return False
-    if (values % 1).any():
-        return True
-    are_indices = values[0] in (0, 1) and values[-1] - values[0] == len(values) - 1
-    may_be_classes = len(values) <= min(MAX_NAMED_CLASSES, len(target) / 2)
-    # The sites may lack some of a corpus's classes.
-    are_most_indices = may_be_classes and values[0] >= 0 and 2 * len(values) > values[-1]
-    if (
-        matches(label, NAMES["nominal"])
-        or (are_indices and matches(label, *NAMES["label"][: 1 if is_table else 2]))
-        or (are_most_indices and not is_table and matches(label, NAMES["label"][0]))
-    ):
-        return False
-    if are_indices and may_be_classes and matches(label, *TABLE_NAMES["label"]):
-        return None
-    is_many = len(values) > (MAX_CLASSES if are_indices else MAX_GUESSED_CLASSES)
-    return True if is_many else None
 
 
 def refuse_several_targets(columns: Columns, label: str) -> None:

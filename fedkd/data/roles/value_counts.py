@@ -12,9 +12,9 @@ import pyarrow as pa
 from fedkd._utils.arrays import Float64Array, Int32Array, Int64Array
 from fedkd.columns import strings
 from fedkd.columns.cells import ArrowCells, Cells, Coded, representative_rows
+from fedkd.columns.typical_names import count_words
 from fedkd.data.readers.cleaning import to_label
 from fedkd.data.schema.cells import is_missing, parse_number
-from fedkd.text import approximate_words
 
 # Several decisions ask about the same column, which is immutable.
 _COUNTED: WeakKeyDictionary[Cells, ValueCounts] = WeakKeyDictionary()
@@ -83,8 +83,7 @@ class ValueCounts:
     @cached_property
     def words_per_row(self) -> float:
         """The words per row, counting repeated values once, so that categories have few."""
-        words = approximate_words(" ".join(self._texts))
-        return sum(word[0].isalpha() for word in words) / max(1, self.num_rows)
+        return count_words(self._texts) / max(1, self.num_rows)
 
 
 def _normalize(cells: Sequence[Any]) -> Cells:

@@ -11,9 +11,8 @@ from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.checks import quality_checks
 from fedkd.data.checks.label_coding import check_coding, compare_classes
 from fedkd.data.class_names import (
-    drop_unknown_outcomes,
+    drop_markers,
     filter_class_names,
-    is_unknown_outcome,
     merge_class_names,
     merge_coordinates,
     rename_classes,
@@ -21,9 +20,15 @@ from fedkd.data.class_names import (
 )
 from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.config import DataConfig, LabelsConfig
-from fedkd.data.readers.cleaning import match_letter_case, sort_class_names, to_class_name
+from fedkd.data.readers.cleaning import sort_class_names
 from fedkd.data.readers.conforming import conform_sources, lenient_columns
-from fedkd.data.readers.sources import Source, read_source, resolve_sources
+from fedkd.data.readers.sources import (
+    ResolvedSource,
+    Source,
+    read_each,
+    read_source,
+    resolve_sources,
+)
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import (
     Samples,
@@ -37,6 +42,7 @@ from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.vector_cells import refuse_vector_cells
+from fedkd.data.unlabeled import find_unlabeled
 from fedkd.errors import DataError, Notice, ScenarioError
 
 _TESTED = "\0"  # stands in for an ID, and matches no other
@@ -54,6 +60,7 @@ class Corpus:
         warnings: Warnings about dropped samples and data quality.
         has_given_test_set: Whether a source has its own test split, rather than a random one.
         test_keys: The split key of each test sample, if any keys were derived.
+        class_table: The numbers and other names by which the user knows the classes.
     """
 
     class_names: tuple[str, ...]
@@ -63,6 +70,7 @@ class Corpus:
     warnings: tuple[str, ...]
     has_given_test_set: bool = False
     test_keys: tuple[str, ...] = ()
+    class_table: ClassTable = NO_CLASSES
 
     @property
     def reserved(self) -> Samples:
@@ -156,6 +164,7 @@ def load_corpus(
         splits["train"] = splits["train"].select(sample)
     values, value_warnings = merge_coordinates(sources, "values", rename, names)
     coordinates, coordinate_warnings = merge_coordinates(sources, "coordinates", rename, names)
+    numbered = known_classes.with_sources(s.class_names for s in sources if s.has_numbers)
     return Corpus(
         class_names=names,
         splits=splits,
@@ -164,6 +173,7 @@ def load_corpus(
         warnings=(*warnings, *value_warnings, *coordinate_warnings),
         has_given_test_set=any("test" in source.tables for source in sources),
         test_keys=holdout.test_keys,
+        class_table=numbered.with_settings(labels_config),
     )
 
 
@@ -179,7 +189,7 @@ def _choose_classes(
     _check_server_classes(sources, own, data, labels_config)
     all_names, is_alphabetical = _all_classes(sources, own, labels_config, inherited)
     names = filter_class_names(all_names, labels_config.keep)
-    names = drop_unknown_outcomes(names, sources, labels_config, inherited)
+    names = drop_markers(names, sources, labels_config, inherited)
     if labels_config.keep is None and is_alphabetical:
         _reject_position_lists(labels_config, names)
     warnings = quality_checks.find_similar_names("classes", names, "Use `labels.rename` to merge.")
@@ -206,15 +216,24 @@ def _find_missing_split(sources: Sequence[Source], split: str) -> list[Notice]:
 def load_unlabeled(
     source: str | Sequence[str] | dict[str, str], data: DataConfig, spec: InputSpec | None = None
 ) -> tuple[Samples, tuple[str, ...]]:
-    """Read the training split of ``source`` without labels, conforming to ``spec`` if given."""
-    contents = []
-    parts = []
-    warnings: list[str] = []
-    for resolved in resolve_sources(source):
+    """Read the training split of ``source`` without labels.
+
+    Args:
+        source: The files or datasets, written as in ``data.source``.
+        data: The ``[data]`` settings, which name the columns.
+        spec: The sites' inputs, if these are their public samples. Texts may then have any heading.
+    """
+
+    def read(resolved: ResolvedSource) -> Source:
         text = "text" if resolved.has_default_columns else data.text_column
         columns = ColumnNames.of(data, text=text, label=None, group_required=not data.labeled)
         columns = columns.with_spellings(spec.columns if spec else ())
-        contents.append(read_source(resolved, lenient_columns(columns, spec), ("train",)))
+        return read_source(resolved, lenient_columns(columns, spec), ("train",))
+
+    sources = [replace(found, finds_text=spec is not None) for found in resolve_sources(source)]
+    contents = read_each(sources, read)
+    parts = []
+    warnings: list[str] = []
     for content in conform_sources(contents, data, spec):
         table = content.tables["train"]
         _refuse_misread_cells(table.inputs, table.origin, data)
@@ -235,7 +254,7 @@ def load_labeled(
     source: str,
     data: DataConfig,
     labels_config: LabelsConfig,
-    names: tuple[str, ...],
+    table: ClassTable,
     spec: InputSpec,
     *,
     server: ServerConfig | None = None,
@@ -246,24 +265,25 @@ def load_labeled(
         source: A single data source, written as in ``data.source``.
         data: The ``[data]`` settings, which name the columns.
         labels_config: The ``[labels]`` settings, which rename and filter classes.
-        names: Class names. Labels are encoded as indices into them.
+        table: The student's classes. Labels are encoded as indices into them.
         spec: The input type and schema that the samples must conform to.
         server: The ``[server]`` settings, unless these are calibration data.
 
     Raises:
-        DataError: If the source has classes outside ``names`` and ``labels.keep`` is not set, or
-            if the server's labels seem to be ``names`` in another coding.
+        DataError: If the source has classes outside ``table`` and ``labels.keep`` is not set, or
+            if the server's labels seem to be those in another coding.
     """
     domains = server is not None and server.domain is not None
     is_scored = server is None  # Calibration must see the probabilities that `predict` gives.
     content = _read_labeled(source, data, labels_config, spec, domains=domains, infer=not is_scored)
     (content,) = conform_sources([content], data, spec, test_split="train" if is_scored else "test")
-    rename = {to_class_name(old): new for old, new in labels_config.rename.items()}
-    renamed = rename_classes(content, {**rename, **labels_config.rename})
-    renamed = rename_classes(renamed, match_letter_case(renamed.classes, names))
-    unknown = set(renamed.tables["train"].label or ()) - set(names)
-    if spec.input_type == "table" and len(names) == 2:  # as in `drop_unknown_outcomes`
-        unknown = {name for name in unknown if not is_unknown_outcome(name)}
+    names = tuple(table.inherited)
+    renamed = rename_classes(content, ClassTable().with_settings(labels_config).renamed)
+    if not labels_config.bins:
+        renamed = rename_classes(renamed, table.look_up(renamed.classes))
+    unknown = set(_training_classes(renamed)) - set(names)
+    is_table = spec.input_type == "table"
+    unknown -= find_unlabeled({*names, *unknown}, declared=names, is_table=is_table)
     if unknown and labels_config.keep is None:
         message = f"$key has classes that `data.source` lacks: {format_truncated(sorted(unknown))}."
         hint = "Map them with `labels.rename`, or drop them with `labels.keep`."
@@ -339,6 +359,7 @@ def _read_labeled(
     )
     columns = replace(columns, infer_types=infer and columns.infer_types, literal=spec.literal)
     columns = columns.with_spellings(spec.columns if spec else ())
+    resolved = replace(resolved, finds_text=True)
     return read_source(resolved, lenient_columns(columns, spec), ("train",))
 
 
@@ -353,11 +374,15 @@ def _read_sources(
     """Read the needed splits of every source, and bring their inputs to one schema."""
     domain = None if data.domain_column == "source" else data.domain_column
     columns = ColumnNames.of(data, domain=domain, bins=labels_config.bins)
-    sources = []
+
+    def read(resolved: ResolvedSource) -> Source:
+        nonlocal columns
+        source = read_source(resolved, lenient_columns(columns), split_names, seed)
+        columns = columns.with_spellings(source.tables["train"].columns)
+        return source
+
     try:
-        for resolved in resolve_sources(data.source):
-            sources.append(read_source(resolved, lenient_columns(columns), split_names, seed))
-            columns = columns.with_spellings(sources[-1].tables["train"].columns)
+        sources = read_each(resolve_sources(data.source), read)
     except DataError as error:
         # Texts are only the default. Naming any column as the text would ignore all the others.
         if data.input_type is None and (error.key, error.value) == ("data.text_column", "text"):

@@ -89,6 +89,7 @@ class FederatedData:
         has_given_test_set: Whether a source has its own test split, rather than a random one.
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
         signal_to_noise: What the clients' sizes and budgets give as ``Facts.signal_to_noise``.
+        class_table: The numbers and other names by which the user knows the classes.
     """
 
     class_names: tuple[str, ...]
@@ -106,6 +107,7 @@ class FederatedData:
     has_given_test_set: bool = False
     uses_dp: bool = False
     signal_to_noise: float | None = 0.0
+    class_table: ClassTable = NO_CLASSES
 
     def with_drafted_schema(self, schema: DataSchema) -> FederatedData:
         """Read all tables with a schema that was drafted from the clients' training sets.
@@ -286,6 +288,7 @@ def _split(
         server=server_data,
         sites=_group_by_site(corpus, data),
         has_given_test_set=corpus.has_given_test_set,
+        class_table=corpus.class_table,
         uses_dp=uses_dp,
     )
 

@@ -83,8 +83,9 @@ def split_server_data(
         return ServerSplit(ServerDataset(empty, empty), transfer_split.private, ())
     if server.source is not None:
         spec = InputSpec.of(train.inputs)
+        table = corpus.class_table.with_classes(corpus.class_names)
         candidates, load_warnings = load_labeled(
-            server.source, data, labels_config, corpus.class_names, spec, server=server
+            server.source, data, labels_config, table, spec, server=server
         )
         refuse_image_paths(candidates.inputs, "server.source")
         origin = "`server.source`"

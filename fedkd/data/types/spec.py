@@ -9,8 +9,12 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.files import read_text_or_none, write_json
+from fedkd._utils.logs import warn_all
 from fedkd._utils.model_records import read_record
 from fedkd.columns.cells import number_cells
+from fedkd.columns.dataframes import index_names
+from fedkd.columns.names import column_name, name_columns
+from fedkd.columns.typical_names import describe_text_column, find_text_column
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs, Schema
 from fedkd.data.types.dataset_items import Items
@@ -119,6 +123,7 @@ class InputSpec:
         )
         data = data.inputs(self.columns) if isinstance(data, Items) else data
         names = self.columns or kind.default_columns(column_names(data) or ())
+        names = [_choose_text(data, names[0], key)] if kind is Texts else names
         is_text = kind in (Texts, TextPairs)
         has_objects = getattr(getattr(data, "dtype", None), "kind", None) == "O"
         data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
@@ -136,6 +141,18 @@ class InputSpec:
         for index, reason in inputs.invalid_samples().items():
             raise ArgumentError(f"Sample $value of $key has {reason}.", key=key, value=index)
         return self.conform(inputs, key)
+
+
+def _choose_text(data: Any, expected: str, key: str) -> str:
+    """Return the text column of a table, with a warning if it is not the ``expected`` one."""
+    headings = column_names(data) or ()
+    names = name_columns(headings, [expected])
+    if column_name(expected) in (*names, *index_names(data)) or len(set(headings)) < len(headings):
+        return expected
+    cells = {name: data[heading] for name, heading in zip(names, headings, strict=True)}
+    found = find_text_column({n: c for n, c in cells.items() if isinstance(c, Iterable)})
+    warn_all([describe_text_column(f"`{key}`", found, expected)] if found else [])
+    return found or expected
 
 
 def _split_columns(rows: Any) -> Iterable[Any]:

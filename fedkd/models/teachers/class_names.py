@@ -1,10 +1,9 @@
-"""Match a pretrained classifier's classes to the student's by name.
+"""The matrix from a pretrained classifier's outputs to the student's classes.
 
 ``fedkd.distill`` and the clients of a run both use :func:`match_classes`, so a teacher's outputs
 mean the same at every entry point.
 """
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -12,7 +11,7 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array
 from fedkd.data.class_overlap import as_inline_table, find_lookalikes
-from fedkd.data.readers.cleaning import match_letter_case
+from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.errors import ArgumentError, ModelError, StructuredError, closest
 
 Names = tuple[str, ...]
@@ -27,32 +26,24 @@ def as_names(classes: Iterable[Any], key: str) -> Names:
     return names
 
 
-def are_placeholders(names: Sequence[str]) -> bool:
-    """Return whether these are the names that Transformers gives a model without ``id2label``."""
-    return all(re.fullmatch(r"LABEL_\d+", name) for name in names)
-
-
 def match_classes(
     names: Sequence[str],
     class_names: Sequence[str],
     label_map: Mapping[str, str],
     *,
+    table: ClassTable = NO_CLASSES,
     drop: bool = False,
     key: str = "teacher.label_map",
     error: type[StructuredError] = ModelError,
 ) -> Float64Array:
     """Return the matrix that turns a teacher's probabilities into those of the student's classes.
 
-    Letter case does not matter. Names such as ``LABEL_0`` or ``1`` are never read as positions,
-    because nothing says that the teacher numbered its classes as the student does. But ``LABEL_1``
-    is how Transformers spells the label 1, so it matches the class ``1`` if the student's classes
-    are exactly those numbers.
-
     Args:
         names: The teacher's classes, in the order of its outputs.
         class_names: The student's classes.
         label_map: The student's name for each of the teacher's classes that it calls differently.
             Classes that get the same name are merged.
+        table: Their declared numbers and other names, by which the rest are looked up.
         drop: Whether to discard the classes that the student lacks, instead of refusing them.
         key: Name of ``label_map`` in errors.
         error: The type of these errors.
@@ -68,13 +59,10 @@ def match_classes(
         if name not in names:
             message = f"$key contains $value, but the teacher's classes are {', '.join(names)}."
             raise error(message, key=key, value=name, suggestion=closest(name, names))
-    mapped = [label_map.get(name, name) for name in names]
-    numbers = [name.removeprefix("LABEL_") for name in mapped]
-    if are_placeholders(mapped) and set(numbers) == set(class_names):
-        mapped = numbers
-    spellings = match_letter_case(mapped, class_names)
-    if len(set(spellings.values())) == len(spellings):  # Else, the teacher tells two of them apart.
-        mapped = [spellings.get(name, name) for name in mapped]
+    table = table.with_classes(class_names)
+    found = table.look_up([name for name in names if name not in label_map])
+    targets = table.look_up(set(label_map.values()))
+    mapped = [targets[label_map[name]] if name in label_map else found[name] for name in names]
     matches = np.equal.outer(np.array(mapped, object), np.array(class_names, object))
     unknown = [name for name, row in zip(names, matches, strict=True) if not row.any()]
     if unknown and not (drop and matches.any()):

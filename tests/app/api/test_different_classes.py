@@ -11,6 +11,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 
 import fedkd
+from fedkd.app.run.calibrate import calibrate_student
 from fedkd.data.class_table import ClassTable
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
@@ -157,10 +158,10 @@ def test_declared_numbers_serve_partitions_files_teachers_updates_and_scores():
 @pytest.mark.parametrize(
     ("table", "labels", "expected"),
     [
-        (ClassTable(numberings=[("a", "b")]), ["1"], {"1": "b"}),
-        (ClassTable(numberings=[("a", "b")]), ["1", "2"], {}),
-        (ClassTable(numberings=[("a", "b"), ("b", "a")]), ["1"], {}),
-        (ClassTable(numberings=[("1", "2")]), ["0", "1"], {}),
+        (ClassTable().with_sources([("a", "b")]), ["1"], {"1": "b"}),
+        (ClassTable().with_sources([("a", "b")]), ["1", "2"], {}),
+        (ClassTable().with_sources([("a", "b"), ("b", "a")]), ["1"], {}),
+        (ClassTable().with_sources([("1", "2")]), ["0", "1"], {}),
         (ClassTable({"a": 0, "b": 1}), ["0", "2"], {"0": "a"}),
         (ClassTable({"a": "a"}), ["A", "0"], {"A": "a"}),
     ],
@@ -210,3 +211,55 @@ def test_saved_pipeline_of_a_table_gets_its_own_columns(suffix):
         TableRows.from_columns(dict(rows), "rows", None), ["Y", "z", "X"]
     )
     assert probs.argmax(axis=1).tolist() == [2, 0, 2, 0] and not probs[:, 1].any()
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        (["1", "0"], ["good", "bad"]),
+        (["NEG", "GOOD"], ["bad", "good"]),
+        (["1", "2"], ["1", "2"]),  # They count from one.
+        (["LABEL_0", "LABEL_1"], ["LABEL_0", "LABEL_1"]),
+        (["Good", "GOOD"], ["Good", "GOOD"]),  # The teacher tells them apart.
+    ],
+)
+def test_teacher_is_looked_up_by_declared_numbers_and_earlier_names(labels, expected):
+    table = ClassTable(renamed={"neg": "bad"}).with_sources([("neg", "good")])
+    assert list(table.with_classes(["bad", "good"]).look_up(labels).values()) == expected
+
+
+def test_teacher_with_the_final_classes_is_not_renamed_again():
+    table = ClassTable(renamed={"1": "0", "2": "1"}).with_classes(["0", "1"])
+    assert table.look_up(["0", "1"]) == {"0": "0", "1": "1"}
+    assert table.look_up(["1", "2"]) == {"1": "0", "2": "1"}
+
+
+@pytest.mark.slow
+def test_run_looks_up_saved_teachers_and_the_servers_file_like_its_sites():
+    rows = tickets(NAMES, 300)
+    numbered = as_dataset(rows).to_pandas()
+    joblib.dump(trained(numbered), "numbers.joblib")
+    joblib.dump(trained(rows.assign(label=rows.label.str.upper())), "capitals.joblib")
+    as_dataset(tickets(NAMES, seed=3)).to_csv("server.csv")
+    scenario = {
+        "data": {"source": as_dataset(rows), "transfer": {"source": PUBLIC}},
+        "labels": {"rename": {"fraud": "abuse"}},
+        "clients": {"count": 2},
+        "teacher": {
+            "model": "frozen",
+            "name": "numbers.joblib",
+            "override": [{"clients": [1], "name": "capitals.joblib"}],
+        },
+        "server": {"source": "server.csv"},
+    }
+    student = fedkd.run(scenario, overrides=QUICK, progress=False).student
+    new = tickets(NAMES, seed=7)
+    assert student.score(new, new.label.replace("fraud", "abuse")) > 0.9
+
+
+@pytest.mark.slow
+def test_calibration_file_has_the_numbers_that_the_student_predicts(tmp_path):
+    fit([as_dataset(tickets(NAMES, seed=seed)) for seed in (0, 1)]).student.save("student")
+    as_dataset(tickets(NAMES, seed=3)).to_csv("held_out.csv")
+    _, warnings = calibrate_student(tmp_path / "student", "held_out.csv", tmp_path / "calibrated")
+    assert not warnings

@@ -20,10 +20,10 @@ from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.roles.data_profile import (
     ColumnRoles,
     infer_column_roles,
-    infer_label_order,
     profile_sources,
     read_columns,
 )
+from fedkd.data.roles.label_column import find_scale
 from fedkd.errors import FedkdError
 from tests.errors import raises
 
@@ -191,7 +191,7 @@ def test_init_suggests_the_closest_column_name(tmp_path):
 )
 def test_ordinal_labels_are_inferred_from_column_and_class_names(column, names, positions):
     names = names.split(",")
-    assert infer_label_order(column, names) == dict(zip(names, positions, strict=False))
+    assert find_scale(column, names) == dict(zip(names, positions, strict=False))
 
 
 @pytest.mark.slow

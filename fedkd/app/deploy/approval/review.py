@@ -381,8 +381,9 @@ def _check_class_order(plan: JobPlan) -> Iterable[Notice]:
         return ()
     # A function may call an API, and is only meant to see the test samples.
     samples = plan.private if teacher.model == "frozen" and len(plan.private) else plan.test
-    names = plan.seeds[0].config.class_names
-    return check_class_order(teacher, plan.settings.name, samples, names, "teacher")
+    config = plan.seeds[0].config
+    teacher = teacher.with_table(config.class_table)
+    return check_class_order(teacher, plan.settings.name, samples, config.class_names, "teacher")
 
 
 def _coverage_failure(error: Exception) -> Notice:

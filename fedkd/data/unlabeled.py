@@ -1,0 +1,55 @@
+"""The labels that only mark a row as unlabeled, such as scikit-learn's -1."""
+
+import re
+from collections.abc import Collection
+
+from fedkd.data.schema.cells import is_missing, is_missing_word
+
+_CODE = re.compile(r"-(1|100|9+)")  # -100 is PyTorch's `ignore_index`.
+_NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
+_RATING = re.compile(r"[+-]?\d|[★⭐]")
+_WORD = re.compile(
+    r"[\[(<_]*((un|not?[ _-]?)(label(l?ed)?|annotated|rated)|no[ _-]rating|unsup)[\])>_]*|nan|<na>",
+    re.IGNORECASE,
+)
+
+
+def find_unlabeled(
+    labels: Collection[str], *, declared: Collection[str] = (), is_table: bool = False
+) -> set[str]:
+    """Return the labels that are no classes, but mark rows as unlabeled.
+
+    A code such as -1 is one if no class is negative, and it is not the lower end of -1, 0 and 1.
+    A word such as "unknown" may be a class like "other". It is a marker only among numbered
+    classes, or beside the two outcomes of a table.
+
+    Args:
+        labels: The distinct labels of all sites. At least two of them remain classes.
+        declared: The classes that settings, a source or a parent list. They are never markers.
+        is_table: Whether the inputs are table rows.
+
+    Example:
+        >>> find_unlabeled(["-1", "0", "1", "2"]), find_unlabeled(["-1", "0", "1"])
+        ({'-1'}, set())
+    """
+    free = set(labels).difference(declared)
+    markers = set(filter(_WORD.fullmatch, free))
+    if not any(label.endswith(("+", "!")) for label in labels):  # Otherwise, they are symbols too.
+        markers |= free & {"-", "?"}
+    codes = set(filter(_CODE.fullmatch, free))
+    numbers = {float(label) for label in labels if _NUMBER.fullmatch(label) and label not in codes}
+    for code in codes:
+        is_scale = len(numbers) <= 2 and max(numbers, default=0) == -float(code)
+        if min(numbers, default=0) >= 0 and not is_scale:
+            markers.add(code)
+    words = set(filter(is_unknown_outcome, free))
+    rest = set(labels) - markers - words
+    if (is_table and len(rest) == 2) or all(map(_RATING.match, rest)):
+        markers |= words
+    return markers if len(set(labels) - markers) >= 2 else set()
+
+
+def is_unknown_outcome(name: str) -> bool:
+    """Return whether a label says that the outcome is not known. "None" is one, like "mild"."""
+    is_code = re.fullmatch(r"-9{2,}", name) is not None
+    return name.lower() != "none" and (is_missing(name) or is_missing_word(name) or is_code)
