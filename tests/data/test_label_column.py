@@ -121,6 +121,11 @@ def test_listed_marker_stays_a_class():
     assert student.classes_.tolist() == [-1, 0, 1, 2]
 
 
+def test_scale_around_zero_is_not_read_as_another_sites_numbers_with_a_marker():
+    with raises(ValueError, code="different_coding"):
+        fit_quickly([tickets([0, 1, 2]), tickets([-1, 0, 1])])
+
+
 def test_site_with_only_markers_is_named():
     with raises(ValueError, key="sites[1]"):
         fit_quickly([tickets([0, 1, 2]), tickets([-1])])

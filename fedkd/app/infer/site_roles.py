@@ -59,7 +59,8 @@ def read_public_columns(public: Any) -> Columns:
             return {} if is_built_in else read_all_columns(source)
         if public is not None:
             (site,) = to_tables([read_site(public, "public", "public")], {})
-            return {} if site.tensor_type else read_all_columns(site.source)
+            # An array's columns are matched with the sites' by position.
+            return {} if site.tensor_type or site.unnamed_shape else read_all_columns(site.source)
     return {}
 
 

@@ -53,6 +53,11 @@ def check_classes(
     given = read_rename(settings)
     lists = [{given.get(name, name) for name in own} for own in classes.values()]
     markers = find_unlabeled(set[str]().union(*lists), declared=table.names)
+    for key, own in zip(classes, lists, strict=True):
+        if own <= markers and not settings.get("keep"):
+            raise _no_labels_error(key, label)
+    # If no site shows by itself that -1 is a marker, then -1, 0 and 1 may stand for 0, 1 and 2.
+    markers &= set[str]().union(*map(find_unlabeled, lists))
     lists = [own - markers for own in lists]
     spellings = table.spellings(lists)
     named = {
@@ -60,9 +65,6 @@ def check_classes(
         for key, own in zip(classes, lists, strict=True)
     }
     if not settings.get("keep"):
-        for key, own in named.items():
-            if not own:
-                raise _no_labels_error(key, label)
         suspects = [key for key, own in named.items() if not table.names.issuperset(own)]
         check_coding(named, label, suspects=suspects)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from statistics import mode
 
+from fedkd.columns.names import name_columns
 from fedkd.columns.typical_names import find_text_column, is_metadata
 from fedkd.data.roles.data_profile import (
     ColumnRoles,
@@ -48,7 +49,8 @@ def _follow_public(
     texts = [name for name, cells in content.items() if find_text_column({name: cells})]
     if not texts or len(content) < (2 if given.label else 3):
         return given
-    public = read_public()
+    found = read_public()
+    public = dict(zip(name_columns(found, columns), found.values(), strict=True))
     text = find_text_column(public)
     if text is None or infer_column_roles(public, ColumnRoles(None, None, "")).input_type == "pair":
         return given

@@ -48,11 +48,22 @@ def roles_of(site, public):
         (None, ""),
         (reviews(1).drop(columns="label"), ""),
         (reviews(1).drop(columns=["label", "photos"]), ""),
+        (reviews(1).drop(columns="label").rename(columns=str.upper), ""),
+        (reviews(1).drop(columns="label").to_numpy(), ""),
         (list(PUBLIC), "review"),
         (PUBLIC.to_frame("review"), "review"),
         (PUBLIC.to_frame("snippet").assign(id=range(300), helpful=1, shop="a"), "review"),
     ],
-    ids=["none", "rows", "most columns", "list", "same heading", "another export"],
+    ids=[
+        "none",
+        "rows",
+        "most columns",
+        "capitals",
+        "array",
+        "list",
+        "same heading",
+        "another export",
+    ],
 )
 def test_public_samples_decide_between_texts_and_a_table(public, text):
     assert roles_of(reviews(), public).text == text
