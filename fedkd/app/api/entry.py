@@ -111,7 +111,8 @@ def fit(
             holds out no test set, and every score is out-of-fold. A ``group`` stays in one fold.
             ``epsilon`` covers that student alone, not the folds.
         n_jobs: The number of CPU cores to use, or -1 for all. With 1, no worker process starts. The
-            default is all of them, unless a model is deep or your own. Results do not depend on it.
+            default is all of them, or one per GPU for deep models. It is 1 for your own code and
+            for deep models on the CPU. It can only change the rounding of large models.
         overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
         fresh: Whether to train everything again, in a new directory, as in :func:`run`.
         callbacks: :class:`Callback` objects, which receive each round's blend loss live.
@@ -133,6 +134,9 @@ def fit(
         >>> fit([north_texts, south_texts], topics=20).student.top_words(5)  # doctest: +SKIP
     """
     arguments = dict(locals())
+    from fedkd.app.api.early_workers import start_workers_early
+
+    start_workers_early(arguments)
     from fedkd.app.api.fit import fit_sites
 
     return fit_sites(**arguments)

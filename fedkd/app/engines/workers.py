@@ -121,8 +121,9 @@ _servers: list[ForkServer] = []  # at most one
 
 
 def fork_server() -> ForkServer:
-    """Return this process's fork server, which stays for later runs. The caller owns the process.
+    """Return this process's fork server, which stays for later runs.
 
+    The caller owns the process, or no thread can yet, because PyTorch has not been imported.
     A server that has died is replaced. So is the parent's in a forked process, to which it looks
     dead.
     """

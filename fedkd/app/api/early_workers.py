@@ -1,0 +1,53 @@
+"""Let the workers' fork server import PyTorch while the caller of a plain ``fit`` does the same.
+
+Planning a run needs those imports, so a server that waited for the plan would be ready seconds
+later, which is a tenth of a small job. It only starts early if the arguments leave no doubt about
+the plan: tables, default models and this machine's cores.
+"""
+
+import multiprocessing
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from fedkd._utils.resource_limits import granted_cores, thread_limit
+from fedkd.app.engines.local_cores import requested_jobs
+from fedkd.app.engines.workers import fork_server
+
+_MODEL_ARGUMENTS = ("student", "teachers", "training_step", "topics", "parent")
+_HARMLESS_OVERRIDES = {"name", "seeds", "metrics", "run.output_dir", "run.baselines"}
+
+
+def start_workers_early(arguments: Mapping[str, Any]) -> None:
+    """Start the fork server if PyTorch is yet to be imported and ``fit`` will use workers."""
+    if "torch" in sys.modules or multiprocessing.parent_process() or not _is_plain(arguments):
+        return
+    n_jobs = requested_jobs(arguments["n_jobs"])
+    if n_jobs in (None, -1) and granted_cores() > 1 and thread_limit() != 1:
+        with suppress(OSError):  # The run tries again, and says why it has no workers.
+            fork_server()
+
+
+def _is_plain(arguments: Mapping[str, Any]) -> bool:
+    """Tell whether the arguments lead to small built-in models. They are not validated yet."""
+    overrides = arguments["overrides"] or {}
+    return (
+        all(arguments[name] is None for name in _MODEL_ARGUMENTS)
+        and all(isinstance(arguments[name], str | None) for name in ("algorithm", "method"))
+        and isinstance(overrides, Mapping)
+        and overrides.keys() <= _HARMLESS_OVERRIDES
+        and _are_tables(arguments["sites"])
+    )
+
+
+def _are_tables(sites: object) -> bool:
+    """Recognize DataFrames and files. Arrays, Datasets and directories may hold images."""
+    if isinstance(sites, Mapping):
+        sites = list(sites.values())
+    return all(
+        type(site).__name__ in ("DataFrame", "DataFrameGroupBy")
+        or (isinstance(site, str | Path) and Path(site).suffix in (".csv", ".parquet", ".xlsx"))
+        for site in (sites if isinstance(sites, list | tuple) else [sites])
+    )
