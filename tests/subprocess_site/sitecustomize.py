@@ -19,6 +19,11 @@ if "TEST_SECRETS_SEED" in os.environ:
 
     seeded_secrets.install()
 
+if "TEST_GPU_STAND_IN" in os.environ:
+    from tests.gpu import fake_cuda
+
+    fake_cuda.install(os.environ["TEST_GPU_STAND_IN"])
+
 
 def poll_sooner(seconds, sleep=time.sleep):
     """Shorten the three seconds for which Flower waits before it looks for messages again."""
