@@ -5,11 +5,12 @@ from collections.abc import Collection
 
 from fedkd.data.schema.cells import is_missing, is_missing_word
 
-_CODE = re.compile(r"-(1|100|9+)")  # -100 is PyTorch's `ignore_index`.
+CODES = (-1, -9, -99, -100, -999, -9999, -99999)  # -100 is PyTorch's `ignore_index`.
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
 _RATING = re.compile(r"[+-]?\d|[★⭐]")
 _WORD = re.compile(
-    r"[\[(<_]*((un|not?[ _-]?)(label(l?ed)?|annotated|rated)|no[ _-]rating|unsup)[\])>_]*|nan|<na>",
+    r"[\[(<_]*((un|not?[ _-]?)(label(l?ed)?|annotated|rated)|no[ _-]rating|unsup)[\])>_]*|nan|<na>"
+    r"|#(n/a|div/0!|value!|ref!|name\?|num!|null!)",  # the errors of a spreadsheet's formulas
     re.IGNORECASE,
 )
 
@@ -36,11 +37,13 @@ def find_unlabeled(
     markers = set(filter(_WORD.fullmatch, free))
     if not any(label.endswith(("+", "!")) for label in labels):  # Otherwise, they are symbols too.
         markers |= free & {"-", "?"}
-    codes = set(filter(_CODE.fullmatch, free))
-    numbers = {float(label) for label in labels if _NUMBER.fullmatch(label) and label not in codes}
+    spelled = {label: label.replace("−", "-") for label in labels}
+    numbers = {label: float(text) for label, text in spelled.items() if _NUMBER.fullmatch(text)}
+    codes = {label for label in free if numbers.get(label) in CODES}
+    others = [number for label, number in numbers.items() if label not in codes]
     for code in codes:
-        is_scale = len(numbers) <= 2 and max(numbers, default=0) == -float(code)
-        if min(numbers, default=0) >= 0 and not is_scale:
+        is_scale = len(others) <= 2 and max(others, default=0) == -numbers[code]
+        if min(others, default=0) >= 0 and not is_scale:
             markers.add(code)
     words = set(filter(is_unknown_outcome, free))
     rest = set(labels) - markers - words
