@@ -43,6 +43,7 @@ from fedkd.app.report.summary_text import (
 )
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
+from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.samples import format_truncated
 from fedkd.results.formatting import (
     format_epsilon,
@@ -93,6 +94,7 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
         ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Update", results[0].comparison),
+        ("Rows", _describe_seen_rows(results[0])),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
         *(("Teachers", text) for text in describe_teacher_models(results[0])[:MAX_TEACHERS]),
         *_describe_students(results, summary),
@@ -206,6 +208,27 @@ def _describe_scores(results: Sequence[SeedResult], summary: Summary) -> Iterato
         noun = summary.titles[summary.primary_metric].noun
         yield f"The margin of error (95%) in {noun} is ± {format_number(score.bootstrap_error)}."
     yield from describe_folds(results)
+
+
+def _describe_seen_rows(result: SeedResult) -> str:
+    """Give the share of the clients' rows that the student learned from, if their sizes are known.
+
+    Each client draws its validation rows in secret, so their share is only known on average.
+    """
+    sizes = result.train_sizes
+    num_train = sum(sizes.values())
+    if not (num_train and result.has_student):
+        return ""
+    # The folds have tested on training rows, and the final run holds nothing out.
+    tested = () if result.num_folds else sizes
+    total = num_train + sum(result.clients[name].get("num_test", 0) for name in tested)
+    used = sum(sizes.get(name, 0) for name in result.contributors) / total
+    is_validated = result.has_validated_rounds and not result.is_refit
+    validation = used * VALIDATION_FRACTION if is_validated else 0.0
+    shares = {"testing": 1 - num_train / total, "validation": validation}
+    held_out = [f"{share:.0%} for {purpose}" for purpose, share in shares.items() if share]
+    text = f"The student learned from {used - validation:.0%} of the clients’ {total:,} rows."
+    return f"{text} Held out: {join_words(held_out)}." if held_out else text
 
 
 def _describe_rounds(results: Sequence[SeedResult]) -> Iterator[str]:
