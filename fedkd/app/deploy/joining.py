@@ -44,6 +44,7 @@ from fedkd.data.config import ReaderConfig
 from fedkd.data.readers.conforming import check_shared_columns
 from fedkd.data.readers.tables import respell_columns
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.given import divide_table
 from fedkd.data.types.table import TableRows
 from fedkd.errors import BudgetError, DeployError, FedkdError, Notice, PolicyError
 from fedkd.federation.client_settings import ClientSettings, PrivateFile
@@ -354,6 +355,7 @@ def _measure_data(
     """Read the private file, and under DP declare its rounded size unless the operator has."""
     data = load_settings(folder).data
     table, warnings = read_labeled_file(PrivateFile.find(folder, "data.path", data.path), data)
+    table = divide_table(table)[0]["train"]
     own = read_client_policy(folder)
     schema = job_schema(job)
     if own.epsilon or own.protected_unit or scenario.plan.privacy.uses_dp:

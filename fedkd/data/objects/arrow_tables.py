@@ -14,6 +14,7 @@ import pyarrow as pa
 from fedkd._utils.imports import import_optional
 from fedkd.columns.dataframes import INDEX_COLUMNS, is_dataframe
 from fedkd.columns.names import column_name
+from fedkd.columns.splits import split_headings
 from fedkd.data.objects.conversion import (
     ClassColumn,
     class_column,
@@ -70,7 +71,7 @@ def keep_columns(table: pa.Table, columns: Collection[str] | None) -> pa.Table:
 
 
 def _select(names: Collection[str], columns: Collection[str] | None) -> set[str]:
-    wanted = set(map(column_name, names if columns is None else columns))
+    wanted = set(map(column_name, names if columns is None else [*columns, *split_headings(names)]))
     return {name for name in names if column_name(name) in wanted}
 
 

@@ -13,12 +13,20 @@ from typing import Any
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.columns.cells import Cells, Coded, to_cells
 from fedkd.columns.people import MIN_COUNT
+from fedkd.columns.splits import parse_splits
 from fedkd.data.bins import assign_bins, bin_names
 from fedkd.data.readers.images import apply_image_schema
-from fedkd.data.readers.tables import INPUT_ROLE, TIED_VOTES, ColumnNames, RawTable, Table
+from fedkd.data.readers.tables import (
+    INPUT_ROLE,
+    SPLIT_ROLE,
+    TIED_VOTES,
+    ColumnNames,
+    RawTable,
+    Table,
+)
 from fedkd.data.samples import MAX_LISTED, format_truncated, select_rows
 from fedkd.data.schema import DataSchema, apply_schema
 from fedkd.data.schema.cells import NamedNumber, is_missing, strip_limit
@@ -349,7 +357,7 @@ def _clean(
     annotations: dict[str, Any] = {
         role: _column(cells, role, origin, to_class_name)
         for role, cells in raw.values.items()
-        if role not in ("text", "label") and not role.startswith(INPUT_ROLE)
+        if role not in ("text", "label") and not role.startswith((INPUT_ROLE, SPLIT_ROLE))
     }
     if target is not None:
         annotations["target"] = target
@@ -368,9 +376,19 @@ def _clean(
         label=None if labels is None else tuple(labels.apply(names.get)[valid].tolist()),
         row_numbers=tuple((valid + 1).tolist()) if invalid else range(1, len(raw) + 1),
         columns=raw.columns,
-        annotations=select_rows(annotations, valid),
+        annotations={**select_rows(annotations, valid), **_read_splits(raw, valid)},
     )
     return table, invalid
+
+
+def _read_splits(raw: RawTable, rows: Int64Array) -> dict[str, tuple[str, ...]]:
+    """Return the split of each of these rows, from every column that names one for any."""
+    splits = {
+        role: parse_splits(role.removeprefix(SPLIT_ROLE), cells)[rows].tolist()
+        for role, cells in raw.values.items()
+        if role.startswith(SPLIT_ROLE)
+    }
+    return {role: tuple(names) for role, names in splits.items() if any(names)}
 
 
 def _with_inputs(raw: RawTable, origin: str, columns: ColumnNames) -> RawTable:

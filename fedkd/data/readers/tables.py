@@ -10,11 +10,12 @@ from typing import Any, Literal, Self
 
 from numpy import float64
 
-from fedkd._utils.arrays import GenericArray
+from fedkd._utils.arrays import GenericArray, Int64Array
 from fedkd.columns.names import column_key, column_name, name_columns
+from fedkd.columns.splits import split_headings
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.config import ReaderConfig
-from fedkd.data.samples import Columns, Samples
+from fedkd.data.samples import Columns, Samples, select_rows
 from fedkd.data.schema import DataSchema, ImageSchema
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
@@ -22,6 +23,7 @@ from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError
 
 INPUT_ROLE = "input:"  # precedes a column's name, which could itself be "label" or "domain"
+SPLIT_ROLE = "split:"  # precedes the name of a column that may assign the rows to splits
 NPZ_SUFFIX = ".npz"
 IMPORTED_SUFFIXES = (".xlsx", ".dta", ".sas7bdat", ".xpt")
 SUFFIXES = (".csv", ".tsv", ".jsonl", ".json", ".parquet", NPZ_SUFFIX, *IMPORTED_SUFFIXES)
@@ -72,6 +74,7 @@ class ColumnNames:
         spellings: Further known names, such as those of a schema or of other sites. A heading in
             another letter case gets such a name, as it gets that of a selected column.
         literal: Whether to read the :attr:`RawTable.literal_values`, as some saved models do.
+        finds_splits: Whether to read the columns without a role that may assign splits.
     """
 
     text: str = "text"
@@ -96,6 +99,7 @@ class ColumnNames:
     label_schema: DataSchema | None = None
     spellings: Sequence[str] = ()
     literal: bool = False
+    finds_splits: bool = False
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:
@@ -153,7 +157,7 @@ class ColumnNames:
         """Return the distinct name of each heading, in the spelling that is already known."""
         known = [*(name for _, name in self._selected()), *filter(None, self.ignored)]
         names = name_columns(headings, [*map(column_name, known), *self.spellings])
-        if self._has_default_inputs and self.input_type != "table":  # such as "Image" for "image"
+        if self.has_default_inputs and self.input_type != "table":  # such as "Image" for "image"
             return name_columns(names, (name for _, name in self._selected(names)))
         return names
 
@@ -164,7 +168,7 @@ class ColumnNames:
             DataError: If a required column is missing, the heading of a text, label, domain or
                 group is repeated, or there are too many columns to read.
         """
-        if self._has_default_inputs:
+        if self.has_default_inputs:
             _limit_columns(headings, origin)
         names = self.name(headings)
         indices = {name: index for index, name in enumerate(names)}
@@ -182,7 +186,7 @@ class ColumnNames:
                 continue
             positions[key] = indices[column]
             count = counts[column_name(headings[indices[column]])]
-            if count > 1 and not is_input:
+            if count > 1 and not key.startswith((INPUT_ROLE, SPLIT_ROLE)):
                 message = f"{origin} has {count} columns named $value. Keep only one."
                 raise DataError(message, key=setting, value=column)
         return positions
@@ -193,7 +197,7 @@ class ColumnNames:
         if not (required or optional) or 2 * len(record) < len(optional):
             return False
         keys = set(map(column_key, set(record))) - {""}
-        has_inputs = len(keys) > len(required) or not self._has_default_inputs
+        has_inputs = len(keys) > len(required) or not self.has_default_inputs
         return required <= keys and has_inputs and 2 * len(optional & keys) >= len(optional)
 
     @property
@@ -208,7 +212,8 @@ class ColumnNames:
         return set(map(column_key, self.required)) - optional, optional
 
     @property
-    def _has_default_inputs(self) -> bool:
+    def has_default_inputs(self) -> bool:
+        """Whether the input type chooses among the columns that have no other role."""
         return not self.inputs and self.input_type not in (None, "text")
 
     def _is_required(self, role: str) -> bool:
@@ -227,6 +232,10 @@ class ColumnNames:
                 inputs = [name for name in inputs if column_name(name) in present] or inputs
             columns = {INPUT_ROLE + name: name for name in inputs}
         columns |= {"label": self.label, "domain": self.domain, "group": self.group}
+        if self.finds_splits:
+            named = (*self.inputs, self.text, self.label, self.domain, self.group)
+            taken = set(map(column_name, filter(None, named)))
+            columns |= {SPLIT_ROLE + n: n for n in split_headings(names) if n not in taken}
         for key, column in columns.items():
             if column is not None:
                 yield key, column
@@ -326,6 +335,17 @@ class Table:
     row_numbers: Sequence[int]
     columns: tuple[str, ...] = ()
     annotations: Columns = field(default_factory=dict)
+
+    def select(self, rows: Int64Array) -> Table:
+        """Return the rows at these indices, shape (num_selected,)."""
+        positions = rows.tolist()
+        return replace(
+            self,
+            inputs=self.inputs[rows],
+            label=self.label and tuple(map(self.label.__getitem__, positions)),
+            row_numbers=tuple(map(self.row_numbers.__getitem__, positions)),
+            annotations=select_rows(self.annotations, rows),
+        )
 
     @property
     def samples(self) -> Samples:

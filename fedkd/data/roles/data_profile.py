@@ -10,6 +10,7 @@ import numpy as np
 
 from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.names import IDENTIFIER, matches, name_columns
+from fedkd.columns.splits import parse_splits, split_headings
 from fedkd.columns.typical_names import (
     DOMAINS,
     NAMES,
@@ -22,7 +23,7 @@ from fedkd.data.bins import Bins
 from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.readers.cleaning import all_numeric, to_class_name, to_target
 from fedkd.data.readers.exports import RESPONSES, is_annotated
-from fedkd.data.readers.sources import ResolvedSource, read_each, read_source
+from fedkd.data.readers.sources import ResolvedSource, read_each
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns, ColumnNames
 from fedkd.data.roles.options import option
 from fedkd.data.roles.value_counts import (
@@ -36,6 +37,7 @@ from fedkd.data.schema import DataSchema
 from fedkd.data.schema.categories import merge_letter_cases
 from fedkd.data.schema.cells import parse_number, parse_numbers
 from fedkd.data.schema.draft import MIN_PARSED_FRACTION, MIN_TEXT_WORDS, infer_type
+from fedkd.data.split.given import read_splits
 from fedkd.data.types import concat_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
@@ -118,7 +120,7 @@ def read_columns(
     label: str | None = None,
     known: Sequence[str] = (),
 ) -> dict[str, Sequence[Any]]:
-    """Return every column of a split by name.
+    """Return every column of a split by name, except an unknown one that assigns splits.
 
     A first line that has the ``label`` column which the user named is always taken as the header.
     A heading that differs from a ``known`` name only in its letter case gets that name.
@@ -139,6 +141,9 @@ def read_columns(
         message = f"The first line, {', '.join(columns)[:60]!r}, does not look like a header."
         hint = "Add a header line such as `text,label`. If it is one, name the label column."
         raise DataError(message, file=origin, code="missing_header", hint=hint)
+    for name in split_headings(columns.keys() - {label, *known}):
+        if parse_splits(name, columns[name]).any():  # It gives the splits, and has no other role.
+            del columns[name]
     return columns
 
 
@@ -372,7 +377,7 @@ def profile_sources(
         names = replace(names, inputs_required=not is_table or len(sources) == 1)
     elif roles.input_type != "table":
         names = replace(names, input_type=roles.input_type)
-    loaded = read_each(sources, lambda source: read_source(source, names, ("train",)))
+    loaded = read_each(sources, lambda source: read_splits(source, names, ("train",)))
     tables = [source.tables["train"] for source in loaded]
     classes = known_classes.with_sources(source.class_names for source in loaded)
     counts = [Counter(table.label or ()) for table in tables]

@@ -37,6 +37,7 @@ from fedkd.data.samples import (
     hash_order,
 )
 from fedkd.data.server_config import ServerConfig
+from fedkd.data.split.given import read_splits, separate_tests
 from fedkd.data.split.holdout import History, add_test_splits
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
@@ -143,6 +144,7 @@ def load_corpus(
         if not data.test_size:  # Generated sources return all splits, even unrequested ones.
             datasets.pop("test", None)
         parts.append(datasets)
+    warnings += separate_tests(parts, uses_dp=uses_dp)
     holdout = add_test_splits(parts, data.test_size, seed, uses_dp=uses_dp, history=history)
     parts = holdout.sources
     warnings += holdout.notices
@@ -360,7 +362,8 @@ def _read_labeled(
     columns = replace(columns, infer_types=infer and columns.infer_types, literal=spec.literal)
     columns = columns.with_spellings(spec.columns if spec else ())
     resolved = replace(resolved, finds_text=True)
-    return read_source(resolved, lenient_columns(columns, spec), ("train",))
+    read = read_splits if infer else read_source  # A student may be calibrated on any split.
+    return read(resolved, lenient_columns(columns, spec), ("train",))
 
 
 def _read_sources(
@@ -377,7 +380,7 @@ def _read_sources(
 
     def read(resolved: ResolvedSource) -> Source:
         nonlocal columns
-        source = read_source(resolved, lenient_columns(columns), split_names, seed)
+        source = read_splits(resolved, lenient_columns(columns), split_names, seed)
         columns = columns.with_spellings(source.tables["train"].columns)
         return source
 

@@ -17,10 +17,11 @@ from fedkd.data.class_table import NO_CLASSES, ClassTable
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.readers.sources import resolve_sources
-from fedkd.data.samples import Samples, concat_datasets, find_coincidences, format_truncated
+from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.corpus import Corpus, load_corpus
+from fedkd.data.split.given import find_copies
 from fedkd.data.split.holdout import History
 from fedkd.data.split.independent import find_time_order
 from fedkd.data.split.keys import derive_keys, describe_keys
@@ -362,15 +363,7 @@ def _find_unassigned(
 
 
 def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
-    if private.group and isinstance(private.inputs, TableRows):
-        # A person's later visit is not a copy, and neither is another person's equal row.
-        trained = set(zip(private.group, private.record_keys, strict=True))
-        count = sum(record in trained for record in zip(test.group, test.record_keys, strict=True))
-    else:
-        is_shared = test.overlaps(private.with_columns(group=()))
-        if is_shared.any():
-            is_shared &= ~find_coincidences([test, private])[: len(test)]
-        count = int(is_shared.sum())
+    count = int(find_copies(test, private).sum())
     message = (
         f"{count} test samples also occur in the clients' training data, which raises the scores. "
         "Remove them from one of the two."

@@ -9,7 +9,12 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.columns.cells import factorize
 from fedkd.data.samples import Samples, hash_texts, largest_remainder
-from fedkd.data.split.independent import draw_positions, drop_leaked, find_time_order
+from fedkd.data.split.independent import (
+    describe_unscored,
+    draw_positions,
+    drop_leaked,
+    find_time_order,
+)
 from fedkd.data.split.keys import SplitKeys, derive_keys, describe_keys, site_rows
 from fedkd.errors import DataError, Notice
 
@@ -120,17 +125,8 @@ def _hold_out(
     for splits, test in zip(own, tests, strict=True):
         splits["test"] = test
     num_scored = sum(map(len, tests))
-    notes = _describe_unscored(int(sum(mask.sum() for mask in masks)) - num_scored, num_scored)
+    notes = describe_unscored(int(sum(mask.sum() for mask in masks)) - num_scored, num_scored)
     return Holdout(divided, [*notes, *find_time_order(whole)])
-
-
-def _describe_unscored(count: int, num_scored: int) -> list[Notice]:
-    text = f"The scores omit {count:,} test samples whose copy or near copy is trained on."
-    if count > num_scored:
-        text += f" They rest on the other {num_scored:,}. Name each text's origin in "
-        text += "`data.group_column`, so that all are scored."
-        return [Notice(text, code="duplicate_samples", shareable=True, count=count)]
-    return [Notice(text, code="unscored_copies", shareable=True, count=count)] if count else []
 
 
 def _split_by_keys(

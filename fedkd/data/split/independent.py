@@ -52,6 +52,16 @@ def drop_leaked(train: Sequence[Samples], test: Sequence[Samples]) -> list[Sampl
     return [part.select(np.flatnonzero(mask)) for part, mask in zip(test, masks, strict=True)]
 
 
+def describe_unscored(count: int, num_scored: int) -> list[Notice]:
+    """Say that :func:`drop_leaked` has dropped ``count`` test samples, and kept ``num_scored``."""
+    text = f"The scores omit {count:,} test samples whose copy or near copy is trained on."
+    if count > num_scored:
+        text += f" They rest on the other {num_scored:,}. Name each text's origin in "
+        text += "`data.group_column`, so that all are scored."
+        return [Notice(text, code="duplicate_samples", shareable=True, count=count)]
+    return [Notice(text, code="unscored_copies", shareable=True, count=count)] if count else []
+
+
 def find_time_order(parts: Sequence[Samples]) -> list[Notice]:
     """Warn if samples without groups are in time order, since blocks would depend on each other."""
     count = sum(len(list(ordered_sites(part))) for part in parts if not part.group)

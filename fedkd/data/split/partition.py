@@ -301,7 +301,8 @@ def apply_partitioner(
         ArgumentError: If the partitioner fails, or does not create ``count`` disjoint partitions.
     """
     from_dict = import_optional("datasets").Dataset.from_dict
-    fields: dict[str, Any] = vars(samples) | {"text": list(samples.inputs.content_keys())}
+    fields: dict[str, Any] = {**samples.columns, "label": samples.label, "domain": samples.domain}
+    fields["text"] = list(samples.inputs.content_keys())
     try:
         if type(partitioner).__name__ == "ContinuousPartitioner" and all(samples.domain):
             fields["domain"] = np.array(samples.domain, np.float64)  # domains are read as strings

@@ -20,6 +20,7 @@ from fedkd.data.checks.quality_checks import find_table_markers
 from fedkd.data.readers.tables import Table
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.given import divide_table
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows, infer_schema
@@ -206,6 +207,9 @@ def _read(
         return documents.inputs, None, notices
     data = drop_bad_rows(settings).data if uses_dp else settings.data
     table, warnings = read_labeled_file(file, data)
+    splits, found = divide_table(table)
+    table = splits["train"]
+    warnings = (*warnings, *found)
     if isinstance(table.inputs, TableRows) and data.schema_:
         schema = DataSchema.read(data.schema_)
         roles = (data.label_column, data.group_column)

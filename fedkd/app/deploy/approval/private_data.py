@@ -24,6 +24,7 @@ from fedkd.data.checks.quality_checks import find_known_people
 from fedkd.data.readers.tables import respell_columns
 from fedkd.data.samples import Samples
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.given import assign_rows, describe_unused, drop_tested, without_split_columns
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
@@ -76,18 +77,28 @@ class JobData:
         data = settings.data
         size = getattr(data, size_key(policy))
         self.private = self.test = Samples.of(Texts())
+        splits: dict[str, Samples] = {}
         if data.path or not is_pretrained(settings.teacher.model):
             check_declarations(data, policy, labeled=isinstance(setup.scenario, Scenario))
             file = PrivateFile.find(folder, "data.path", data.path)
-            self.private = self._read_file(setup, file, "private")
+            splits = self._read_file(setup, file)
+        test = splits.pop("test", None) if data.test in (None, data.path) else None
+        if test is None and data.test is not None:
+            test = self._read_file(setup, PrivateFile.find(folder, "data.test", data.test))["train"]
+        if splits:
+            train = splits.pop("train")
+            self.notes += (describe_unused(data.path, s, len(rows)) for s, rows in splits.items())
+            if test and not self._uses_dp:  # Under DP, no sample may decide on the use of another.
+                train, notes = drop_tested(train, test)
+                self.notes += notes
+            self.private = self._conform(setup, train, data.path, "private")
             check_rows_are_people(file, data, policy)
             size = size or len(self.private)
             if self._uses_dp:
                 self.notes += check_dp_boilerplate(file.raw_path, self.private)
         policies.check_policy(policy, size)
-        if data.test is not None:
-            file = PrivateFile.find(folder, "data.test", data.test)
-            self.test = self._read_file(setup, file, "test")
+        if test is not None:
+            self.test = self._conform(setup, test, data.test or data.path, "test")
             self.notes += find_known_people(self.private, self.test)
             count = len(self.test)
             if count < _MIN_TEST_SAMPLES:
@@ -103,10 +114,21 @@ class JobData:
         """Return the keys that the training samples had before their table gained columns."""
         return earlier_keys(self._state, self._table) if self._table else []
 
-    def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile, name: str) -> Samples:
+    def _read_file(self, setup: ClientSetup[AnyScenario], file: PrivateFile) -> dict[str, Samples]:
+        """Return a file's splits, which are "train" alone unless a column says otherwise."""
         samples, notes, row_numbers = setup.read_private(file)
-        self.notes += notes
-        samples = self._current_cohort(samples, file)
+        rows, notices = assign_rows(samples.columns, file.raw_path)
+        self.notes += (*notes, *notices)
+        columns = {**without_split_columns(samples.columns), "row": row_numbers}
+        samples = replace(samples, columns=columns)
+        return {split: samples.select(own) for split, own in rows.items()} or {"train": samples}
+
+    def _conform(
+        self, setup: ClientSetup[AnyScenario], samples: Samples, origin: str, name: str
+    ) -> Samples:
+        samples = self._current_cohort(samples, origin, is_test=name == "test")
+        row_numbers = list(map(int, samples.columns.get("row", ())))
+        samples = samples.with_columns(row=None)
         # Privacy budgets recognize samples by these keys, so a job's schema must not affect them.
         self._keys[name] = samples.inputs.content_keys()
         if name == "private" and isinstance(samples.inputs, TableRows):
@@ -121,20 +143,19 @@ class JobData:
             if not (self._uses_dp or self._settings.data.schema_):
                 check_categories(inputs, self._schema)
             repair = self._settings.data.repairs_cells
-            has_all_rows = len(row_numbers) == len(inputs)  # An earlier cohort's are left out.
             inputs, notes = validate_rows(
                 inputs,
                 self._schema,
-                file.raw_path,
+                origin,
                 uses_dp=self._uses_dp,
                 repair=repair,
                 is_test=name == "test",
-                row_numbers=row_numbers if has_all_rows else (),
+                row_numbers=row_numbers,
             )
             self.notes += notes
-        return replace(samples, inputs=InputSpec.of(public).conform(inputs, file.raw_path))
+        return replace(samples, inputs=InputSpec.of(public).conform(inputs, origin))
 
-    def _current_cohort(self, samples: Samples, file: PrivateFile) -> Samples:
+    def _current_cohort(self, samples: Samples, origin: str, *, is_test: bool) -> Samples:
         """Leave out the people whose privacy budget is an earlier one."""
         budget = open_budget(self._state, "")
         budget.check_group_column(self._settings.data.group_column)
@@ -142,12 +163,12 @@ class JobData:
         count = len(samples.group) - len(rows)
         if not count:
             return samples
-        if not rows and file.raw_path == self._settings.data.path:
+        if not (rows or is_test):
             message = "Everyone in $value belongs to an earlier privacy budget."
             hint = "Add other people, and run `fedkd deploy refresh DIR`."
             code = "samples_in_earlier_budget"
-            raise DataError(message, key="data.path", value=file.raw_path, code=code, hint=hint)
-        text = f"{file.raw_path}: {count:,} samples of people in an earlier budget are left out."
+            raise DataError(message, key="data.path", value=origin, code=code, hint=hint)
+        text = f"{origin}: {count:,} samples of people in an earlier budget are left out."
         self.notes.append(Notice(text, code="known_people", count=count))
         return samples.select(rows)
 

@@ -16,6 +16,7 @@ from fedkd._utils.files import read_json_or_none
 from fedkd.app.deploy.approval.schema import drop_bad_rows, job_schema
 from fedkd.app.prepare.deployed.classifier_setup import read_labeled_file
 from fedkd.data.readers.tables import Table, respell_columns
+from fedkd.data.split.given import divide_table
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image import Images
 from fedkd.data.types.table import TableRows
@@ -61,11 +62,13 @@ def read_samples(folder: Path, settings: ClientSettings) -> SampleKeys:
             if not is_read:  # Documents need no labels.
                 raise
             continue
-        samples.keys += _known_keys(folder / STATE_DIR, table.inputs)
-        samples.groups += table.group
-        samples.places += _places(file, table)
+        splits, _ = divide_table(table)
         if file is files[0]:
-            samples.num_train = len(table.inputs)
+            samples.num_train = len(splits["train"].inputs)
+        for part in (splits.pop("train"), *splits.values()):
+            samples.keys += _known_keys(folder / STATE_DIR, part.inputs)
+            samples.groups += part.group
+            samples.places += _places(file, part)
     samples.keys += documents
     samples.places += documents.values()
     return samples

@@ -1,7 +1,7 @@
 """Prepare the server and client directories of a topic modeling deployment."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -60,8 +60,9 @@ def read_numbered_documents(
         samples = Samples.of(corpus.samples.inputs[rows], np.zeros(len(rows), np.int64))
         return samples, list(corpus.warnings), (rows + 1).tolist()
     file.check_suffix(SUFFIXES)
+    columns = replace(document_columns(data, words_column), finds_splits=file.key == "data.path")
     with blame_columns(words_column):
-        table, warnings = read_table(file.path, file.raw_path, document_columns(data, words_column))
+        table, warnings = read_table(file.path, file.raw_path, columns)
     labels = np.zeros(len(table.inputs), np.int64)
     return table.samples.with_columns(label=labels), list(warnings), table.row_numbers
 
