@@ -1,8 +1,11 @@
 """The labels that only mark a row as unlabeled, such as scikit-learn's -1."""
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
+import numpy as np
+
+from fedkd._utils.arrays import Float64Array
 from fedkd.data.schema.cells import is_missing, is_missing_word
 
 CODES = (-1, -9, -99, -100, -999, -9999, -99999)  # -100 is PyTorch's `ignore_index`.
@@ -50,6 +53,16 @@ def find_unlabeled(
     if (is_table and len(rest) == 2) or all(map(_RATING.match, rest)):
         markers |= words
     return markers if len(set(labels) - markers) >= 2 else set()
+
+
+def blank_codes(target: Float64Array, edges: Sequence[float]) -> Float64Array:
+    """Replace the codes in a quantity by NaN, unless its bins' ``edges`` reach below zero.
+
+    Example:
+        >>> blank_codes(np.array([3.0, -1.0]), [0, 5, 9]).tolist()
+        [3.0, nan]
+    """
+    return target if edges[0] < 0 else np.where(np.isin(target, CODES), np.nan, target)
 
 
 def is_unknown_outcome(name: str) -> bool:

@@ -1,10 +1,15 @@
 """Markers for unlabeled rows, ratings and class codes in a label column."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
 import fedkd
-from fedkd.data.roles.label_column import find_scale, is_quantity
+from fedkd.data.readers.sources import resolve_sources
+from fedkd.data.roles.data_profile import ColumnRoles, read_tables
+from fedkd.data.roles.features import profile_tables
+from fedkd.data.roles.label_column import find_scale, is_quantity, read_label_column
 from fedkd.data.unlabeled import find_unlabeled
 from tests.errors import raises
 from tests.tickets import fit_quickly, label_settings, notices, tickets
@@ -126,6 +131,19 @@ def test_listed_marker_stays_a_class():
 def test_scale_around_zero_is_not_read_as_another_sites_numbers_with_a_marker():
     with raises(ValueError, code="different_coding"):
         fit_quickly([tickets([0, 1, 2]), tickets([-1, 0, 1])])
+
+
+@pytest.mark.parametrize(("lowest", "num_labeled"), [([-1] * 90, 210), ([-1] * 89 + [-2], 300)])
+def test_marker_is_no_value_of_a_quantity_without_negative_ones(lowest, num_labeled):
+    rows = tickets([0], 300).assign(label=[*lowest, *np.arange(210) / 4])
+    rows.to_csv("a.csv", index=False)
+    sources = resolve_sources("a.csv")
+    roles = ColumnRoles("text", "label", None)
+    tables = read_tables(sources, roles)
+    summarize = partial(profile_tables, sources, tables, roles)
+    profile = read_label_column(tables, roles, summarize, bins=None, settings={}).profile
+    assert profile.num_samples == num_labeled
+    assert (profile.bins.edges[0] >= 0) == (num_labeled == 210)
 
 
 def test_site_with_only_markers_is_named():

@@ -33,6 +33,7 @@ from fedkd.data.schema.cells import NamedNumber, is_missing, strip_limit
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
+from fedkd.data.unlabeled import blank_codes
 from fedkd.errors import SEE_CHECK, DataError, Notice
 from fedkd.text import NA_MARKERS, to_number, to_text
 
@@ -73,6 +74,7 @@ def clean_tables(
     if columns.bins:
         schema = columns.label_schema
         targets = {s: to_target(table.values["label"], schema) for s, table in labeled.items()}
+        targets = {split: blank_codes(target, columns.bins) for split, target in targets.items()}
         labels = {s: _bin_labels(targets[s], columns.bins) for s in labeled}
     else:
         labels = {s: _labels(table, origins[s], columns) for s, table in labeled.items()}

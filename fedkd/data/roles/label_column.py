@@ -196,6 +196,10 @@ def _choose_bins(
         message = f"$key is $value, but it needs two or more bins and numbers in {roles.label!r}."
         hint = f"Pass {option('--bins', '0')} for classes."
         raise DataError(message, key="--bins", value=num_bins, hint=hint)
+    # A quantity may end at -1, but it does not pile up there.
+    num_marked = np.count_nonzero(target == -1)
+    if np.count_nonzero(target < 0) == num_marked > np.count_nonzero(target == 0):
+        target[target == -1] = np.nan
     has_number = ~np.isnan(target)
     target = target[has_number]
     if num_bins is None:
