@@ -262,6 +262,20 @@ class LocalSite:
         publish_model(self.client, self._folder)
         return np.asarray(np.load(file, allow_pickle=False), np.float64).ravel()
 
+    @single_thread()
+    def summary(self) -> Float64Array:
+        """Return what masked predictions send beside the probabilities, shape (1,) or (0,)."""
+        release = self.step.release
+        if not isinstance(release, Predictions) or (summarize := release.summarize) is None:
+            return np.empty(0)
+
+        def compute() -> Float64Array:
+            probs = self.values().reshape(len(release.rows), -1)
+            with self._scope:
+                return np.array([summarize(probs, self.queries, **self._load_inputs())])
+
+        return self.cached(f"summary of {self.digest}", compute)
+
     def _save_step_count(self) -> None:
         """Log the gradient steps, as unknown if the step seems to train without an optimizer."""
         counter = step_counter()

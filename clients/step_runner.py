@@ -204,7 +204,8 @@ def _release_predictions(
     header = replace(_header(site), row_range=(start, stop))
     if session is None:
         return replace(header, kind=Probabilities.kind, arrays={"probs": probs})
-    values = quantize(probs.astype(np.float64).clip(max=1), len(session.terms.members), "uniform")
+    columns = np.hstack([probs, np.tile(site.summary(), (len(probs), 1))], dtype=np.float64)
+    values = quantize(columns.clip(0, 1), len(session.terms.members), "uniform")
     return session.mask(replace(header, kind=MaskedPredictions.kind), values)
 
 

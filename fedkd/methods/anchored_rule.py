@@ -31,11 +31,13 @@ class Change(NamedTuple):
         share: The client's fraction of the total weight.
         probs: The difference in probabilities, shape (num_queries, num_classes). It already
             reflects the client's weight, so the changes of several clients can be added.
+        squares: For a secure sum, the summed ``Cancellation.square`` of its clients' changes.
     """
 
     client: str
     share: float
     probs: Float64Array
+    squares: float | None = None
 
     @property
     def norm(self) -> float:
@@ -66,6 +68,7 @@ class RoundUpdate:
             have the same weights, there is only one row.
         step_size: The factor of the combined change.
         momentum: The factor of the student's last change.
+        detail_factor: What is kept of the combined change, apart from its calibration.
     """
 
     rows: range
@@ -81,6 +84,7 @@ class RoundUpdate:
     weights: FloatArray = field(default_factory=lambda: np.empty((1, 0)))
     step_size: float = 0.0
     momentum: float = 0.0
+    detail_factor: float = 1.0
 
 
 @dataclass(frozen=True)

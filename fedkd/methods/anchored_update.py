@@ -20,6 +20,7 @@ from fedkd.aggregation.anchored_targets import (
     clip_to_median,
     clipping_norm,
 )
+from fedkd.aggregation.cancellation import Cancellation, measured_queries
 from fedkd.aggregation.chunks import iter_chunks, read_teacher
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.stopping import EarlyStopping
@@ -42,6 +43,8 @@ class Updater:
         step_size: The factor of the combined change, until a round has raised the loss.
         is_bounded: Whether each change is bounded in proportion to its share.
         equal_share: Each teacher's weight, or None if that is its client's share of the samples.
+        num_original: If the changes' agreement stands in for validation, the number of queries that
+            are not augmented. Otherwise None.
     """
 
     rule: AggregationRule
@@ -51,6 +54,7 @@ class Updater:
     step_size: float
     is_bounded: bool
     equal_share: float | None
+    num_original: int | None = None
 
     @cached_property
     def server_share(self) -> float:
@@ -71,6 +75,7 @@ class Updater:
         difference: Float64Array,
         clients: Sequence[str],
         asked: Collection[str],
+        squares: float | None = None,
     ) -> Change:
         """Return the change of one anchored teacher or, under secure aggregation, of their sum.
 
@@ -79,13 +84,15 @@ class Updater:
             difference: The teachers' summed differences from them.
             clients: The clients in that sum.
             asked: All clients that were asked to teach in this round.
+            squares: The sum of the clients' ``Cancellation.square``, if masks hide each one's.
         """
         share = self.rule.weight(clients) / self.rule.weight(asked)
         if self.equal_share:
             share = len(clients) * self.equal_share
         # The clients' shares add up to 1, since they do not know the size of any server data.
         rest = 1 - self.server_share
-        return self._bounded(anchor, Change(clients[0], rest * share, rest * difference))
+        squares = squares and rest**2 * squares
+        return self._bounded(anchor, Change(clients[0], rest * share, rest * difference, squares))
 
     def server_change(self, anchor: Float64Array, probs: Float64Array) -> Change:
         """Return the change of the server's own anchored teacher.
@@ -175,8 +182,20 @@ class Updater:
         rows = update.rows
         logits = students[-1].copy()
         anchor = self.anchor(logits, rows)
-        changes = self.rule.recorded(anchor, changes, update)
+        measured = measured_queries(rows, self.num_original or 0)
+        cancellation = Cancellation(anchor[measured])
+
+        def measure(change: Change) -> Change:
+            # Pulls oppose the others in every round, so they say nothing about noise.
+            if self.num_original is not None and change.client not in update.pulls:
+                cancellation.add(change.probs[measured], change.squares)
+            return change
+
+        changes = self.rule.recorded(anchor, map(measure, changes), update)
         change = self._combine(anchor, changes, update.min_gain_share)
+        update.detail_factor = cancellation.factor
+        if update.detail_factor < 1:
+            change = change - (1 - update.detail_factor) * Cancellation(anchor).detail(change)
         targets = anchored_targets(anchor, change, update.step_size)
         logits[rows] = update.temperature * np.log(targets.clip(_TINY))
         if update.momentum:

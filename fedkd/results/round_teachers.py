@@ -43,6 +43,8 @@ class AnchoredUpdates:
             (num_queries, num_classes). It is infinite where the limit does not apply.
         step_size: The factor of the combined update in this round, after any reductions.
         momentum: What momentum adds to the targets' logits, shape (num_queries, num_classes).
+        detail_factor: What the round kept of the combined update, apart from its temperature and
+            intercepts. It is below 1 only without validation, once the updates cancel.
     """
 
     anchor: Float64Array
@@ -52,6 +54,7 @@ class AnchoredUpdates:
     gain_limit: Float64Array
     step_size: float
     momentum: Float64Array
+    detail_factor: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -241,6 +244,7 @@ def _read_updates(root: Path, stored: _Stored, teachers: RoundTeachers) -> Ancho
         limit.max_gains if min_share else np.full_like(anchor, np.inf),
         float(stored["step_size"]),
         stored["momentum"] * (last_change if min_share else clip_to_median(last_change)),
+        float(stored.get("detail_factor", 1)),
     )
 
 

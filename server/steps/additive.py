@@ -135,9 +135,12 @@ class AdditiveStep:
         server = SecureAggregationServer(
             context.dispatcher, store.public, list(ready), terms, privacy, context.quorum, fields
         )
-        total, survivors = server.run(store.label_id, store.num_classes)
+        width = store.num_classes
+        total, survivors = server.run(store.label_id, width + self._has_summary)
         unit = fixed_point_scale(len(server.terms.members), "uniform")
-        store_aggregate(store, (total / (unit * len(survivors))).astype(np.float32))
+        store_aggregate(store, (total[:, :width] / (unit * len(survivors))).astype(np.float32))
+        if self._has_summary:
+            write_arrays(self.folder / _SUMS_FILE, {"summary": total[:1, width] / unit})
         return survivors
 
     def delete_secure_sum(self) -> None:
@@ -160,7 +163,8 @@ class AdditiveStep:
             mean = predictions.read(position, slice(0, step.num_queries)).astype(np.float64)
             if predictions.mask is not None:
                 mean[~predictions.mask[position]] = 0
-            return Part(group, {"probs": len(group) * mean})
+            summary = read_arrays(self.folder / _SUMS_FILE) if self._has_summary else {}
+            return Part(group, {"probs": len(group) * mean, **summary})
 
         def encode(probs: Float64Array) -> FloatArray:
             release = self.context.plan.release  # Topic plans have none, and never call this.
@@ -222,6 +226,12 @@ class AdditiveStep:
         stddev = np.array(total.stddev / encoded.scale)
         write_arrays(self.folder / _SUMS_FILE, {**stacked, _STDDEV: stddev})
         return total.clients
+
+    @property
+    def _has_summary(self) -> bool:
+        """Whether masked predictions have a last column with the clients' ``summarize``."""
+        release = self.step.release
+        return self.is_secure and isinstance(release, Predictions) and bool(release.summarize)
 
     def _prediction_store(self) -> PredictionStore:
         step = self.step

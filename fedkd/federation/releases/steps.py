@@ -130,6 +130,9 @@ class Predictions(StepRelease):
     Attributes:
         rows: The consecutive queries that the step predicts on.
         width: The number of outcomes, if they are not the classes, such as a vocabulary's size.
+        summarize: Called as ``summarize(probs, queries, **inputs)``, without any private data. It
+            returns a number from 0 to 1 that the server could compute from one client's reply.
+            Under secure aggregation, clients mask it too, and the total has its sum as "summary".
     """
 
     protected_by = WITHOUT_MECHANISM
@@ -137,6 +140,7 @@ class Predictions(StepRelease):
 
     rows: range
     width: int | None = None
+    summarize: Callable[..., float] | None = None
 
     @property
     def replies(self) -> tuple[type[Declaration], ...]:
