@@ -45,10 +45,11 @@ from fedkd.topics.data.words import Documents
 from fedkd.topics.encoder import vectorize
 from fedkd.topics.loss import StudentObjective
 from fedkd.topics.method import TopicMethod
+from fedkd.topics.model.factorization import factorize, list_words
 from fedkd.topics.model.inputs import DocumentInputs
 from fedkd.topics.model.network import TopicNetwork
-from fedkd.topics.model.settings import student_settings, teacher_settings
-from fedkd.topics.model.training import Objective, negative_elbo, train_alone, train_network
+from fedkd.topics.model.settings import NetworkSettings, student_settings, teacher_settings
+from fedkd.topics.model.training import negative_elbo, train_alone, train_network
 from fedkd.topics.topic_model import TopicModel, load_topic_model
 
 Array = NDArray[np.float64]
@@ -188,7 +189,7 @@ class TopicDistillation(TopicAlgorithm):
         uniform = torch.full((1, len(vocabulary)), 1 / len(vocabulary)).expand(len(public), -1)
         students = {}
         for name, method in zip(self.row_names, self.methods, strict=True):
-            objective: Objective = negative_elbo
+            objective = None
             if method.control == "uniform":
                 objective = StudentObjective(method, uniform)
             elif method.control is None:
@@ -196,10 +197,8 @@ class TopicDistillation(TopicAlgorithm):
                 posterior = _posterior(federation) if latent_weight else None
                 soft_labels = labels[method.teacher_temperature]
                 objective = StudentObjective(method, soft_labels, latent_weight, posterior)
-            arguments = settings, inputs, federation.seed, name
-            train = partial(train_network, *arguments, objective=objective)
-            network = self.train_student(name, train)
-            students[name] = _as_model(network, vocabulary, settings.encoder)
+            train = partial(_fit_student, settings, inputs, vocabulary, federation.seed, name)
+            students[name] = self.train_student(name, partial(train, method, objective))
         return students
 
     def route(
@@ -241,20 +240,24 @@ class TopicDistillation(TopicAlgorithm):
         seed: int,
         cache_dir: Path,
     ) -> TopicModel | None:
-        """Train a site's teacher or, on the pooled documents, the student's architecture.
+        """Train a site's teacher or, on other documents, the student without teachers.
 
         Args:
-            documents: One site's documents, or those of all sites.
+            documents: One site's documents, those of all sites, or the public ones.
             vocabulary: The shared vocabulary, or the pooled documents' own.
-            teacher: The settings of that site's teacher, or None for the pooled documents.
+            teacher: The settings of that site's teacher, or None for the student's.
             seed: Random seed for initialization and training.
             cache_dir: The directory in which embeddings are kept.
         """
         topics = self.topics
         settings = teacher_settings(topics, teacher) if teacher else student_settings(topics)
         inputs = DocumentInputs.of(documents, vocabulary, settings.encoder, cache_dir)
-        network = train_alone(settings, inputs, seed, "teacher" if teacher else "pooled")
-        return _as_model(network, vocabulary, settings.encoder) if network else None
+        method = self.methods[0]
+        if teacher is None:
+            return _fit_student(settings, inputs, vocabulary, seed, "control", method, None)
+        # A teacher starts at random. From a factorization, it passes on less.
+        network = train_alone(settings, inputs, seed, "teacher")
+        return _as_model(network, inputs, vocabulary, settings, method) if network else None
 
 
 def _num_clusters(facts: Facts) -> int:
@@ -293,5 +296,36 @@ def _posterior(federation: Federation) -> torch.Tensor:
     return torch.tensor(total["posterior"] / total["scale"], dtype=torch.float32)
 
 
-def _as_model(network: TopicNetwork, vocabulary: Vocabulary, encoder: str | None) -> TopicModel:
-    return TopicModel(vocabulary.words, vocabulary.idf, network.topic_words(), network, encoder)
+def _fit_student(  # noqa: PLR0917
+    settings: NetworkSettings,
+    inputs: DocumentInputs,
+    vocabulary: Vocabulary,
+    seed: int,
+    title: str,
+    method: TopicMethod,
+    objective: StudentObjective | None,
+) -> TopicModel:
+    """Train a student on its documents and, with an ``objective``, on the teachers' answers."""
+    labels = objective.word_probs.numpy() if objective and not method.control else None
+    start = None
+    # A single teacher's posteriors already say which topic is which.
+    if method.loss == "sharp" and not (objective and objective.latent_weight):
+        start = factorize(inputs.bags, vocabulary, labels, settings.num_topics)
+    network = train_network(
+        settings, inputs, seed, title, objective=objective or negative_elbo, start=start
+    )
+    return _as_model(network, inputs, vocabulary, settings, method, labels)
+
+
+def _as_model(  # noqa: PLR0917
+    network: TopicNetwork,
+    inputs: DocumentInputs,
+    vocabulary: Vocabulary,
+    settings: NetworkSettings,
+    method: TopicMethod,
+    labels: NDArray[np.float32] | None = None,
+) -> TopicModel:
+    """Give a network its topics' words. All rows of a comparison list theirs in the same way."""
+    is_paper = method.loss == "paper"
+    words = network.topic_words() if is_paper else list_words(network, inputs, labels)
+    return TopicModel(vocabulary.words, vocabulary.idf, words, network, settings.encoder)

@@ -53,8 +53,8 @@ class TopicModelConfig(BaseConfig):
     )
     epochs: PositiveInt | None = Field(
         None,
-        description="Number of training epochs. Defaults to 40 (20 for a teacher) or, on small "
-        "corpora, enough for 1,000 steps (100).",
+        description="Number of training epochs. Defaults to 20 or, on small corpora, enough for "
+        "300 steps (100 for a teacher). A student with a random start takes 40, or 1,000 steps.",
     )
     batch_size: Annotated[int, Field(ge=2)] | None = Field(
         None, description="Number of documents per training batch. Defaults to 128."
@@ -105,8 +105,10 @@ class VocabularyConfig(BaseConfig):
         "documents (threshold), or from public documents only (public). The default is "
         "'threshold', unless there are public documents and `privacy.allow` lacks 'word_counts'.",
     )
-    min_df: PositiveInt = Field(
-        5, description="Minimum number of documents that contain a word, in all those sources."
+    min_df: PositiveInt | None = Field(
+        None,
+        description="Minimum number of documents that contain a word, in all those sources. "
+        "Defaults to 5, or to 2 with the strategy 'public'.",
     )
     max_df: Annotated[float, Field(gt=0, le=1)] = Field(
         0.5, description="Maximum fraction of the documents that contain a word."
@@ -119,6 +121,11 @@ class VocabularyConfig(BaseConfig):
         description="A client only counts words that occur in at least this many of its "
         "documents or, with `data.group_column`, in those of this many people.",
     )
+
+    @property
+    def min_documents(self) -> int:
+        """``min_df`` or its default. A few hundred short public texts have few words in five."""
+        return self.min_df or (2 if self.strategy == "public" else 5)
 
 
 class TopicsConfig(BaseConfig):

@@ -19,7 +19,7 @@ from fedkd.topics.model.inputs import SparseBowBatch
 from fedkd.topics.model.network import ForwardOutput, TopicNetwork
 from fedkd.topics.model.training import negative_elbo
 
-LABEL_LENGTH = 50  # words, about as many as a short document has
+LABEL_LENGTH = 10  # words. With more, the teachers' few themes crowd out a short text's own.
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class StudentObjective:
     With the negative ELBO L, the word cross-entropy CE_T = −Σ_v q_v log softmax(u / T)_v of the
     student's logits u, and the squared 2-Wasserstein distance W₂² between the posteriors, it is::
 
-        L + 50 CE_1 + λ W₂²                    with loss = "sharp"
+        L + 10 CE_1 + λ W₂²                    with loss = "sharp"
         (1 − α) L + α (T² CE_T + λ W₂²)        with loss = "paper"
 
     Attributes:

@@ -28,8 +28,9 @@ class TopicMethod(BaseConfig):
     )
     loss: Literal["sharp", "paper"] = Field(
         "sharp",
-        description="Add a sharp soft label that counts as 50 words to each document (sharp), or "
-        "use the loss of Adhya & Sanyal as published, in which it counts as one word (paper).",
+        description="Add a sharp soft label that counts as 10 words to each document, and start "
+        "from a factorization (sharp). Or train as Adhya & Sanyal do: from a random start, with a "
+        "label that counts as one word, and with the decoder's top words (paper).",
     )
     temperature: PositiveFloat | None = Field(
         None,
@@ -64,8 +65,6 @@ class TopicMethod(BaseConfig):
         unread = _UNREAD_BY_CONTROL.get(self.control or "", ())
         if self.control == "uniform" and self.loss == "sharp":
             unread += ("temperature",)
-        if self.control == "undistilled" and self.loss == "paper":
-            unread += ("loss",)
         for key in unread:
             if getattr(self, key):
                 message = f"$key = $value has no effect on the control {self.control!r}."

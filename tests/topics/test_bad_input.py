@@ -71,7 +71,7 @@ MISTAKES = [
     (DISTILLED, method(latent_weight=1), "method.0.latent_weight", None),
     (DISTILLED, method(alpha=0.5), "method.0.alpha", method(alpha=0.5, loss="paper")),
     (DISTILLED, method(control="uniform", temperature=2), "method.0.temperature", None),
-    (DISTILLED, method(control="undistilled", loss="paper"), "method.0.loss", None),
+    (DISTILLED, method(control="undistilled", latent_weight=1), "method.0.latent_weight", None),
     (DISTILLED, method(name="knot"), "method.0.name", None),
     (DISTILLED, {"method": [{"name": "topics"}] * 2}, "method.1", None),
 ]
@@ -112,7 +112,7 @@ def test_sites_with_ten_three_or_only_wordless_documents_do_not_stop_the_others(
     (warning,) = (w for w in make_plan(scenario).warnings if w.code == "small_topic_clients")
     assert warning.details["clients"] == ["three", "wordless"]
     result = run_scenario(scenario)
-    assert result.student.num_topics == 4 and len(result.table) == 3
+    assert result.student.num_topics == 4 and len(result.table) == 3 + bool(ALGORITHMS[name])
     assert "small_topic_clients" in read_result(result.seeds[0]).warning_codes.values()
 
 

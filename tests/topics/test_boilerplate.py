@@ -148,7 +148,8 @@ def test_footers_change_neither_topics_nor_controls_nor_assignments(tmp_path, na
     changes = [ALGORITHMS[name], {"data.test_size": 0.3}]
     plain, signed = (fedkd.run(of_sites(tmp_path / k, *changes, sites=sites[k])) for k in sites)
     assert signed.student.top_words() == plain.student.top_words()
-    assert len(signed.table) == 3 and signed.table.equals(plain.table)
+    assert len(signed.table) == 3 + (name == "topic-distillation")
+    assert signed.table.equals(plain.table)
     new = sites["plain"][NAMES[1]]["text"]
     signed_texts = new + "\nIcea iceb icec iced"  # words of a topic
     cleaned = fedkd.Boilerplate.find(signed_texts).remove(signed_texts)

@@ -82,7 +82,7 @@ def test_single_teacher_sends_its_posteriors_unless_the_term_is_off(tmp_path, we
         folder = run_scenario(of_sites(tmp_path, DISTILLED, changes, sites=sites)).seeds[0]
     kinds = {entry["kind"] for entry in folder.records("ledger")}
     assert ("topic_posteriors" in kinds) == (weight is None) and "cluster_counts" not in kinds
-    assert list(read_result(folder).baselines) == ["teacher"]
+    assert list(read_result(folder).baselines) == ["without teachers", "teacher"]
     _, _, latent_weight, posterior = objective.call_args.args
     if weight is not None:
         assert (latent_weight, posterior) == (0, None)

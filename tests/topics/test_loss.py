@@ -48,11 +48,11 @@ def test_undistilled_loss_is_the_negative_elbo(batch):
 
 
 @pytest.mark.parametrize("weight", [0, 0.3])
-def test_sharp_label_counts_as_fifty_words(batch, weight):
+def test_sharp_label_counts_as_ten_words(batch, weight):
     elbo, words, distance = terms(batch, 1)  # Only the teachers have a temperature.
     posterior = POSTERIOR if weight else None
     objective = StudentObjective(TopicMethod(temperature=0.25), LABELS, weight, posterior)
-    torch.testing.assert_close(objective(*batch), elbo + 50 * words + weight * distance)
+    torch.testing.assert_close(objective(*batch), elbo + 10 * words + weight * distance)
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ def test_clients_send_only_the_declared_steps_and_no_private_text(recorded):
 def test_both_algorithms_and_their_controls_share_one_table(recorded):
     result = read_result(recorded.run.seeds[0])
     controls = [f"{a}: {name}" for a in ALGORITHMS for name in ("best site alone", "pooled")]
+    controls.insert(2, "topic-distillation: without teachers")
     assert list(result.methods) == STUDENTS and list(result.baselines) == controls
     table = recorded.run.table
     assert set(table.index) == {*STUDENTS, *controls}

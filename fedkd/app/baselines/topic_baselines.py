@@ -1,7 +1,7 @@
-"""The controls of a topic model: the best site alone, and the same model on the pooled documents.
+"""The controls of a topic model: the best site alone, the pooled documents, and no teachers.
 
-They need the private documents, so only simulations have them. The same holds for the sizes of the
-students' topics, which are counted here so that no client has to release more.
+The first two need the private documents, so only simulations have them. The same holds for the
+sizes of the students' topics, which are counted here so that no client has to release more.
 """
 
 from dataclasses import replace
@@ -27,6 +27,7 @@ from fedkd.topics.topic_model import load_topic_model
 
 BEST_SITE = "best site alone"
 POOLED = "pooled"
+UNDISTILLED = "without teachers"
 MAX_SITES = 10  # Only the largest sites train alone, since a smaller one is hardly the best.
 _MARKER = "controls-done"
 _METRICS = ("npmi", "c_v", "diversity", "accuracy", "nmi")
@@ -46,24 +47,27 @@ def add_baselines(scenario: TopicScenario, seed: int, folder: RunDirectory) -> N
         algorithm = topic_algorithm(experiment)
         student = folder.student(algorithm.row_names[0]).resolve()
         sites = [names.index(name) for name in largest]
-        tasks = (
-            Task(
-                _score_control,
-                (experiment, folder, student, seed, site),
-                f"seed {seed}, {POOLED if site is None else names[site]}",
-                model=TOPIC_MODEL,
-                uses_gpu=algorithm.trains_networks,
-                reads=[*reads, student],
-            )
-            for site in (None, *sites)
+        arguments = experiment, folder, student, seed
+        task = partial(
+            Task, model=TOPIC_MODEL, uses_gpu=algorithm.trains_networks, reads=[*reads, student]
         )
-        pooled, *alone = run_tasks(tasks)
+        pooled, undistilled, *alone = run_tasks(
+            [
+                task(_score_control, (*arguments, None), f"seed {seed}, {POOLED}"),
+                task(_score_undistilled, arguments, f"seed {seed}, {UNDISTILLED}"),
+                *(task(_score_control, (*arguments, i), f"seed {seed}, {names[i]}") for i in sites),
+            ]
+        )
         # Each metric takes its best site. That favors the control, which no real site could choose.
         scores = {key: [row[key] for row in alone if row.get(key) is not None] for key in _METRICS}
         best = {key: max(values) for key, values in scores.items() if values}
         is_teacher = len(names) == 1 and algorithm.trains_networks
         prefix = f"{algorithm.key}: " if len(scenario.experiments) > 1 else ""
-        rows = {"teacher" if is_teacher else BEST_SITE: best, POOLED: pooled}
+        rows = {
+            UNDISTILLED: undistilled,
+            "teacher" if is_teacher else BEST_SITE: best,
+            POOLED: pooled,
+        }
         baselines |= {prefix + name: row for name, row in rows.items() if row}
     students = {name: folder.student(name).resolve() for name in result.methods}
     counts = (
@@ -112,6 +116,21 @@ def _count_documents(scenario: TopicScenario, folder: RunDirectory, student: Pat
     # A document without a known word has equal proportions, and would count for the first topic.
     largest = proportions[np.ptp(proportions, axis=1) > 0].argmax(axis=1)
     return [int(count) for count in np.bincount(largest, minlength=proportions.shape[1])]
+
+
+@single_thread()
+def _score_undistilled(
+    scenario: TopicScenario, folder: RunDirectory, student: Path, seed: int
+) -> dict[str, Any]:
+    """Return the metrics of the student on the public documents alone, if it is distilled."""
+    algorithm = topic_algorithm(scenario)
+    if not algorithm.needs_queries:
+        return {}
+    saved = load_topic_model(student)
+    public = algorithm.read(folder.public_inputs("transfer"))
+    vocabulary = Vocabulary(saved.vocabulary, saved.idf)
+    model = algorithm.fit_alone(public, vocabulary, None, seed, folder.cache.root)
+    return TopicScorer(folder, scenario.topics.preprocessing).score(model) if model else {}
 
 
 @single_thread()

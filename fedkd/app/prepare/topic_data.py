@@ -138,7 +138,8 @@ def split_corpus(scenario: TopicScenario, seed: int) -> CorpusSplit:
         warnings += other.warnings
     if topic_algorithm(scenario).needs_queries and len(public) < topics.num_topics:
         raise ScenarioError(
-            f"$key is $value, but there are only {len(public)} public documents to distill on.",
+            f"$key is $value, so distillation needs at least {topics.num_topics} public documents, "
+            f"but there are only {len(public)}.",
             key="topics.student.num_topics",
             value=topics.num_topics,
             hint=_TOO_MANY_TOPICS,

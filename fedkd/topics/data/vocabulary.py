@@ -113,9 +113,8 @@ def select_vocabulary(
     total = Counter(private) + Counter(public.frequencies())
     num_documents = num_private + len(public)
     limit = config.max_df * num_documents
-    words = [
-        w for w, count in total.items() if config.min_df <= count <= limit and is_valid_word(w)
-    ]
+    least = config.min_documents
+    words = [w for w, count in total.items() if least <= count <= limit and is_valid_word(w)]
     words.sort(key=lambda word: (-total[word], word))
     if len(words) < TOP_WORDS:
         remedy = "add public documents" if config.strategy == "public" else "`min_client_df`"

@@ -85,6 +85,20 @@ class TopicNetwork(nn.Module):
         self.register_buffer("support", torch.ones(config.vocab_size, dtype=torch.bool))
         self.masked = False
 
+    @torch.no_grad()
+    def start_from(self, topics: Float64Array) -> None:
+        """Begin with these topics, shape (num_topics, vocab_size), whose rows have length 1.
+
+        An encoder with one layer on word counts also begins by measuring the overlap with each.
+        """
+        weights = torch.from_numpy(topics).to(self.beta)
+        count = len(weights)
+        self.beta.copy_(F.normalize(weights + 1e-6, dim=0))
+        if self.word_in is not None and not self.layers and len(self.first_bias) >= count:
+            # These factors only let the topics outweigh the other, random weights.
+            self.word_in[:, :count] = 10 * weights.T
+            self.to_mean.weight[:, :count] = 3 * torch.eye(count)
+
     def restrict_vocabulary(self, support: Tensor) -> None:
         """Restrict the predicted words to a vocabulary mask, in both training and inference.
 

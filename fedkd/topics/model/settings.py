@@ -1,6 +1,6 @@
 """The settings of a neural topic model, with all defaults resolved."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from fedkd.errors import ScenarioError
 from fedkd.topics.config import TopicInputs, TopicModelConfig, TopicsConfig
@@ -8,6 +8,7 @@ from fedkd.topics.config import TopicInputs, TopicModelConfig, TopicsConfig
 # The default epochs, and the fewest steps that they are raised to on a small corpus. A teacher that
 # trains longer fits the rare words of its own documents, and passes on less coherent topics.
 DEFAULT_TRAINING = {"teacher": (20, 100), "student": (40, 1000)}
+WARM_TRAINING = (20, 300)  # of a student that starts from a factorization
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,11 @@ class NetworkSettings:
         """The type and size of the model, such as "ProdLDA, 20 topics"."""
         names = {"bow": "ProdLDA", "combined": "CombinedTM", "zero-shot": "ZeroShotTM"}
         return f"{names[self.inputs]}, {self.num_topics} topics"
+
+    def for_warm_start(self) -> NetworkSettings:
+        """Return a copy with the shorter default schedule, unless the user has set ``epochs``."""
+        epochs, min_steps = WARM_TRAINING
+        return replace(self, epochs=epochs, min_steps=min_steps) if self.min_steps else self
 
     def architecture(self, vocab_size: int, embedding_dim: int) -> TopicArchitecture:
         """Return the network architecture for the given input dimensions."""

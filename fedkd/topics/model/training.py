@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedkd._utils.arrays import Float64Array
 from fedkd._utils.progress import Progress
 from fedkd.errors import ModelError
 from fedkd.models.determinism import fork_rng
@@ -69,6 +70,7 @@ def train_network(
     *,
     objective: Objective = negative_elbo,
     support: Tensor | None = None,
+    start: Float64Array | None = None,
 ) -> TopicNetwork:
     """Build and train a network, and return it in eval mode.
 
@@ -83,6 +85,7 @@ def train_network(
         objective: Maps the network, its output, the word counts and the document indices of a batch
             to the summed loss.
         support: Mask of the words that the model may predict, shape (vocab_size,). Defaults to all.
+        start: Initial topics for :meth:`TopicNetwork.start_from`. They then need fewer steps.
 
     Raises:
         ModelError: If the loss is not finite.
@@ -90,6 +93,9 @@ def train_network(
     count, vocab_size = documents.bags.shape
     dim = 0 if documents.embeddings is None else documents.embeddings.shape[1]
     network = build_network(settings.architecture(int(vocab_size), dim), seed)
+    if start is not None:
+        network.start_from(start)
+        settings = settings.for_warm_start()
     if support is not None:
         network.restrict_vocabulary(support)
     batch_size = min(settings.batch_size, count)

@@ -17,6 +17,7 @@ _NOTES = {
     "accuracy": "Accuracy is that of a linear classifier on the test documents’ topic proportions.",
     "nmi": "NMI compares the test documents’ largest topics with their classes.",
     "c_v": "C_V is a second measure of coherence.",
+    "without teachers": "Without teachers, the student learns from the public documents alone.",
     "best site alone": "The best site alone is chosen for each metric.",
 }
 
