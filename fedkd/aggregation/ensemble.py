@@ -128,6 +128,8 @@ class Ensemble(ABC):
         soft_labels: The result of anchored rounds, shape (num_samples, num_classes), if any. Every
             teacher is then read as predicting these, so that any method can distill them.
         is_validated: Whether the clients' labels have checked the confidence of those.
+        axis_variances: For a method that shrinks its student, what the teachers disagree on; see
+            :func:`fedkd.calibration.shrinkage.axis_variances`.
     """
 
     num_samples: int
@@ -152,6 +154,7 @@ class Ensemble(ABC):
     statistics: dict[str, dict[str, Float64Array]] = field(default_factory=dict)
     soft_labels: Float32Array | None = None
     is_validated: bool = True
+    axis_variances: Float64Array | None = None
 
     @property
     def num_teachers(self) -> int:

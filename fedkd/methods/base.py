@@ -158,6 +158,13 @@ class Method(BaseConfig):
         "Choose 'none' if a public transfer set has other class frequencies than the clients, and "
         "there are no instance weights.",
     )
+    shrinkage: bool | None = Field(
+        None,
+        description="Whether to shrink the student's logits along the ground cost's minor axes, as "
+        "far as independent teachers disagree on them. That needs a `labels.geometry`, four "
+        "classes, and a student that no labels validate. By default, only KNOT's `mixture` does, "
+        "unless its `calibration` is 'none'.",
+    )
     display_name: str | None = Field(
         None, description="Name of this method in results. By default, derived from its settings."
     )
@@ -218,6 +225,11 @@ class Method(BaseConfig):
             indices: Transfer set indices of the batch, int64 on the CPU, shape (batch_size,).
         """
         return cross_entropy(logits, take_rows(targets.probs, indices))
+
+    @property
+    def shrinks(self) -> bool:
+        """The setting ``shrinkage``, with the default filled in."""
+        return bool(self.shrinkage)
 
     @property
     def smooth_part(self) -> Method | None:
@@ -294,10 +306,11 @@ class Method(BaseConfig):
     @property
     def key(self) -> str:
         """Name of this method in results, unique within a scenario."""
-        if self.display_name or self.aggregation is None:
-            return self.display_name or self._default_key
-        overrides = self.aggregation.model_dump(exclude_none=True).items()
-        return "/".join((self._default_key, *(f"{key}-{value}" for key, value in overrides)))
+        overrides = self.aggregation.model_dump(exclude_none=True) if self.aggregation else {}
+        parts = [self._default_key, *(f"{key}-{value}" for key, value in overrides.items())]
+        if self.shrinkage is not None:
+            parts.append("shrunk" if self.shrinkage else "unshrunk")
+        return self.display_name or "/".join(parts)
 
     @property
     def _default_key(self) -> str:

@@ -178,6 +178,12 @@ class KNOT(Method, TunableMixin):
         return KD(temperature=candidate.temperature, weights=self.weights, display_name=self.key)
 
     @property
+    def shrinks(self) -> bool:
+        """The setting ``shrinkage``. By default, only a calibrated `mixture` student has it."""
+        is_default = self.objective == "mixture" and self.calibration != "none"
+        return is_default if self.shrinkage is None else self.shrinkage
+
+    @property
     def smooth_part(self) -> Method | None:
         """Standard distillation, which has the same minimum as the `mixture` objective."""
         if self.objective != "mixture":

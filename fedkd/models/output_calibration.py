@@ -4,7 +4,9 @@ The temperature (Guo et al., ICML 2017) and the intercepts are folded into the w
 exported models need no extra step. :mod:`fedkd.calibration` fits them.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import scipy
@@ -18,6 +20,7 @@ from fedkd.calibration.scaling import (
     MIN_TEMPERATURE,
     Calibration,
 )
+from fedkd.calibration.shrinkage import Shrinkage
 from fedkd.errors import ModelError
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
@@ -91,12 +94,51 @@ def apply_calibration(
     Raises:
         ModelError: If the output layer is not linear or lacks a bias. It is then restored.
     """
+    fold = partial(fold_calibration, classifier, calibration)
+    expected = calibration.apply(probs)
+    return _verified(classifier, fold, inputs, expected, needs_bias=any(calibration.intercepts))
+
+
+def apply_shrinkage(
+    classifier: Classifier, shrinkage: Shrinkage, inputs: ModelInputs, probs: Float64Array
+) -> Classifier:
+    """Like :func:`apply_calibration`, for a map that mixes the logits of the classes.
+
+    Args:
+        classifier: A classifier with one output per class, whose weights are modified in place.
+        shrinkage: The map.
+        inputs: Featurized samples.
+        probs: The classifier's current predictions on them, shape (num_samples, num_classes).
+    """
+
+    @torch.no_grad()
+    def fold() -> Classifier:
+        layer = _output_layer(classifier)
+        if layer is not None and layer.bias is not None:
+            matrix, intercepts = (torch.from_numpy(array).to(layer.bias) for array in shrinkage)
+            by_feature = layer.weight.T if isinstance(layer, nn.Linear) else layer.weight
+            by_feature.copy_(by_feature @ matrix)
+            layer.bias.copy_(layer.bias @ matrix + intercepts)
+        return classifier
+
+    return _verified(classifier, fold, inputs, shrinkage.apply(probs), needs_bias=True)
+
+
+def _verified(
+    classifier: Classifier,
+    fold: Callable[[], Classifier],
+    inputs: ModelInputs,
+    expected: Float64Array,
+    *,
+    needs_bias: bool,
+) -> Classifier:
+    """Change the output layer with ``fold``, and undo that unless it predicts as ``expected``."""
     layer = _output_layer(classifier)
     parameters = [] if layer is None else list(layer.parameters(recurse=False))
     originals = [parameter.detach().clone() for parameter in parameters]
-    calibrated = fold_calibration(classifier, calibration)
-    errors = np.abs(trainer.predict_proba(calibrated, inputs) - calibration.apply(probs))
-    lacks_bias = any(calibration.intercepts) and (layer is None or layer.bias is None)
+    calibrated = fold()
+    errors = np.abs(trainer.predict_proba(calibrated, inputs) - expected)
+    lacks_bias = needs_bias and (layer is None or layer.bias is None)
     if lacks_bias or not errors.max(axis=1).mean() <= TOLERANCE:
         for parameter, original in zip(parameters, originals, strict=True):
             parameter.detach().copy_(original)

@@ -14,6 +14,7 @@ from fedkd.aggregation.anchored_targets import DEFAULT_TEMPERATURE
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.scaling import Calibration, fit_to_labels
+from fedkd.calibration.shrinkage import fit_shrinkage
 from fedkd.data.samples import format_truncated
 from fedkd.errors import ModelError, Notice
 from fedkd.generators.prototypes import ClassPrototypes
@@ -26,6 +27,7 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.head import output_layer
 from fedkd.models.output_calibration import (
     apply_calibration,
+    apply_shrinkage,
     calibrate,
     estimate_temperature,
     temper,
@@ -65,6 +67,7 @@ class TrainedStudent:
         tuning_scores: Validation loss of each tuning candidate, or () if there were no trials.
         rule: The parameters of its decision rules.
         calibration: The calibration that ``classifier`` includes.
+        is_shrunk: Whether its logits are also shrunk along the ground cost's minor axes.
     """
 
     classifier: Classifier
@@ -74,6 +77,7 @@ class TrainedStudent:
     tuning_scores: tuple[float, ...]
     rule: DecisionRule
     calibration: Calibration
+    is_shrunk: bool = False
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -216,7 +220,9 @@ def train_student(
         plain = train_student(tuned, predictions, space, setup)
         text = (
             "The subclasses did not help on held-out transfer samples, so this is the student of "
-            f"plain distillation. With `name = {tuned.name!r}`, clients would release less."
+            "plain distillation. The teachers' embeddings know no more than the student learns "
+            "from their probabilities. Pass `teachers` that know more, such as a pretrained "
+            f"encoder, or choose the method {tuned.name!r}, with which clients release less."
         )
         causes = checked_targets(method, predictions, space).warnings  # such as a missing teacher
         notices = (*plain.history.warnings, *causes, Notice(text, code="fell_back"))
@@ -275,6 +281,19 @@ def _calibrate(
         except ModelError as error:
             notices = (*trained.history.warnings, Notice(str(error), code="calibration_failed"))
             trained = replace(trained, history=replace(trained.history, warnings=notices))
+    has_labels = setup.calibration_set is not None or (
+        predictions.soft_labels is not None and predictions.is_validated
+    )
+    variances = predictions.axis_variances
+    can_shrink = not has_labels and trained.targets.layout == DEFAULT_LAYOUT
+    if can_shrink and variances is not None:
+        shrinkage = fit_shrinkage(probs, variances, space.cost)
+        if shrinkage is not None:
+            inputs = setup.transfer_inputs(student, rows[:MAX_VERIFIED_SAMPLES])
+            with suppress(ModelError):  # The output layer is not linear, as calibration has said.
+                apply_shrinkage(student, shrinkage, inputs, probs[: len(inputs)])
+                probs = shrinkage.apply(probs)
+                trained = replace(trained, is_shrunk=True)
     rule = DecisionRule.fit(probs, space.cost, population.weights)
     return replace(trained, rule=replace(rule, positive=setup.positive))
 

@@ -158,6 +158,7 @@ def _anchored(
         "min_gain_share": update.min_gain_share,
         "step_size": update.step_size,
         "momentum": update.momentum,
+        "detail_factor": update.detail_factor,
         **{f"pull/{name}": weights for name, weights in update.pulls.items()},
     }
     if update.server_share:
@@ -190,6 +191,9 @@ def _further_steps(context: RunContext, outcome: RoundOutcome, method: Method) -
         yield "mixed with the independent teachers of clients that do not validate"
     if context.folder.parent_student.is_dir():
         yield "combined with the earlier student"
+    events = outcome.folder.records("events")
+    if any(e.get("event") == "shrunk" and e["method"] == method.key for e in events):
+        yield "shrinkage along the ground cost's minor axes"
 
 
 def _stored_teachers(context: RunContext, view: TeacherPredictions) -> dict[str, Any]:
