@@ -15,7 +15,9 @@ from fedkd.app.scenario.load import load_scenario, load_stored_scenario, parse_s
 from fedkd.errors import ArgumentError, FedkdError, PolicyError, ScenarioError
 from fedkd.results.seed_result import read_result
 from tests.errors import raises, run_cli
+from tests.hub import MINILM
 from tests.manual import python_blocks
+from tests.tiny_bert import write_tiny_bert
 
 EXAMPLE = Path(__file__).parents[3] / "examples/compare_methods.py"
 PROBABILITIES = ["predictions", "unvalidated_rounds", "codistillation", "bias", "topic_summary"]
@@ -243,6 +245,8 @@ def test_readme_gives_the_same_comparison_in_python_and_on_the_command_line(monk
     def brief_fit(*args, overrides=None, **options):
         overrides = brief_topics if "topics" in options else brief | (overrides or {})
         return fit(*args, overrides=overrides, **options)
+
+    write_tiny_bert(Path(MINILM), list(reviews(80, 0).text))  # It stands in for the Hub's model.
 
     monkeypatch.setattr(fedkd, "fit", brief_fit)
     exec(python_blocks(readme)[1], names := {"fedkd": fedkd})
