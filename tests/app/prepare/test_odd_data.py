@@ -52,7 +52,8 @@ ORDINAL = {"geometry": "ordinal", "values": {"a": 0, "b": 0, "c": 1}}
     [
         ({"train.csv": make_csv("a", "b", "a\u200b")}, {}, "similar_names", [r"'a\u200b'"]),
         ({"train.csv": make_csv("1.5", "2", "1.50")}, {}, "similar_names", ["'1.5'", "'1.50'"]),
-        ({"train.csv": make_csv("a", "b", "nan")}, {}, "missing_value_marker", ["20", "'nan'"]),
+        ({"train.csv": make_csv("a", "b", "NA")}, {}, "missing_value_marker", ["20", "'NA'"]),
+        ({"train.csv": make_csv("a", "b", "nan")}, {}, "excluded_classes", ["20", "nan"]),
         ({"train.csv": make_csv("a", "b") + "None,a,\n"}, {}, "missing_value_marker", ["'None'"]),
         (
             {"train.csv": make_csv("a", "b", "b", "a", domains=("Bonn", "NA"))},
