@@ -11,7 +11,7 @@ _TRAINING_KEYS = {
     *TrainableModel.model_fields,
     *vars(StepConfig()),
     *("min_steps", "solver", "l2_strength", "gradient_checkpointing", "dtype"),
-    *("eval_batch_size", "eval_batch_tokens"),
+    *("eval_batch_size", "eval_batch_tokens", "frozen_layers"),
 } - {"model"}
 # These decide how much time and memory a round takes, so they are the client's to choose.
 _BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")

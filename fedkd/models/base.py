@@ -7,6 +7,7 @@ A user's own module needs neither; see :mod:`fedkd.models.modules.model`.
 import math
 from abc import abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import (
@@ -388,6 +389,18 @@ class TrainableModel(ModelConfig):
         dropout, because the noise of its usual training is larger than a round's correction.
         """
         return self
+
+    def freezing(self, classifier: Classifier, inputs: Any) -> AbstractContextManager[Self]:
+        """Return a context that freezes what these settings do not train. Most freeze nothing.
+
+        Args:
+            classifier: The classifier that is trained in the block, on the device that it is on.
+            inputs: The featurized samples that the block reads repeatedly, or None.
+
+        Returns:
+            A context that yields the settings to train with.
+        """
+        return nullcontext(self)
 
     @property
     def needs_smoke_test(self) -> bool:

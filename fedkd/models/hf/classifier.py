@@ -1,21 +1,28 @@
 """A trained sequence classifier of the Transformers library."""
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
+from fedkd.cache.memory import are_caches_bypassed
 from fedkd.models.base import (
     ExportSpec,
     Precision,
 )
-from fedkd.models.featurized import EVAL_BATCH_TOKENS
+from fedkd.models.device import module_device
+from fedkd.models.featurized import EVAL_BATCH_TOKENS, ModelInputs, token_batches
+from fedkd.models.hardware import autocast, explain_out_of_memory
 from fedkd.models.head import capture_inputs, output_layer
+from fedkd.models.hf.frozen_layers import FrozenLayers, skip_frozen_layers
 from fedkd.models.hf.loading import (
     quiet_transformers,
 )
@@ -32,6 +39,9 @@ from fedkd.models.serialization import (
 from fedkd.models.subclass_head import LAYOUT_FILE
 
 MAX_EVAL_MICROBATCHES = 4  # see `token_budget`
+# Casting takes time in proportion to the width, and a matrix product to its square. This is the
+# narrowest network that was measured to gain.
+MIN_BFLOAT16_WIDTH = 384
 
 
 def head_dropouts(module: Any) -> list[nn.Dropout]:
@@ -79,6 +89,13 @@ class TransformerClassifier:
             settings["split_special_tokens"] = True
         vars(self.tokenizer).update(settings)
         self.tokenizer.init_kwargs.update(settings)  # Only these are saved.
+
+    @property
+    def gains_from_bfloat16(self) -> bool:
+        """Whether a CPU with instructions for bfloat16 should train in it."""
+        config: Any = self.module.config
+        width = getattr(config.get_text_config(), "hidden_size", 0)
+        return self.precision is None and width >= MIN_BFLOAT16_WIDTH
 
     def featurize(self, texts: Sequence[str]) -> TokenInputs:
         """Tokenize texts."""
@@ -135,8 +152,30 @@ class TransformerClassifier:
             num_end_tokens = (batch["input_ids"] == config.eos_token_id).sum(dim=1)
             if len(num_end_tokens.unique()) > 1:
                 return self._logits_one_by_one(inputs, indices)
-        logits: Tensor = self.module(**{k: to_device(x, device) for k, x in batch.items()}).logits
+        with skip_frozen_layers(self.module, batch):
+            outputs = self.module(**{k: to_device(x, device) for k, x in batch.items()})
+        logits: Tensor = outputs.logits
         return logits
+
+    @contextmanager
+    def freeze_layers(self, count: int, inputs: ModelInputs | None) -> Iterator[None]:
+        """Keep the embeddings and the lowest layers as they are until the block ends.
+
+        Args:
+            count: The number of frozen layers, at least 1.
+            inputs: The texts that will be read repeatedly, whose frozen outputs are cached.
+        """
+        if self.precision:  # as training does to the other weights
+            self.module.float()
+        frozen = FrozenLayers(self.module, count, partial(autocast, self))
+        with frozen.freeze():
+            if inputs is not None and inputs.lengths is not None and not are_caches_bypassed():
+                longest = int(inputs.lengths.max(initial=1))
+                tokens = self.token_budget(longest, module_device(self.module))
+                batches = token_batches(np.arange(len(inputs)), inputs.lengths, tokens)
+                with explain_out_of_memory("model.eval_batch_tokens"):
+                    frozen.fill_cache(map(inputs.batch, batches))
+            yield
 
     def _logits_one_by_one(self, inputs: TokenInputs, indices: Int64Array) -> Tensor:
         """Compute a batch that T5 refuses, since its vocabulary finds "</s>" even in plain text.

@@ -133,14 +133,21 @@ class AnchoredTask:
         """
         inputs = self._featurize(student)
         settings = settings.for_refinement()
+        queries = np.arange(len(self.queries))
+        drawn = np.arange(len(inputs))
         if settings.is_refining:  # Its few steps read only some samples, so the rest are skipped.
             drawn = np.unique(self._batches(inputs, settings))
-            anchor = np.zeros((len(inputs), student.num_classes))
-            anchor[drawn] = predict_logits(student, Subset(inputs, drawn))
-        else:
-            anchor = predict_logits(student, inputs)
-        self._fit(student, inputs, settings, anchor, offsets=None)
-        return softmax(predict_logits(student, self._queries(inputs)), self.temperature)
+        anchored = drawn
+        if settings.is_refining and not own_anchor_weight(self.share):
+            anchored = np.intersect1d(drawn, queries)
+        anchor = np.zeros((len(inputs), student.num_classes))
+        with (
+            computing(student, "model.batch_size"),
+            settings.freezing(student, Subset(inputs, np.union1d(drawn, queries))) as trained,
+        ):
+            anchor[anchored] = predict_logits(student, Subset(inputs, anchored))
+            self._fit(student, inputs, trained, anchor, offsets=None)
+            return softmax(predict_logits(student, self._queries(inputs)), self.temperature)
 
     def teach_correction(
         self,

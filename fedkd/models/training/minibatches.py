@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import islice
 
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.arrays import Int64Array
+from fedkd._utils.compute_settings import current_runtime
 from fedkd._utils.gradient_steps import count_steps
 from fedkd._utils.progress import Progress
 from fedkd._utils.seeds import make_rng
@@ -21,7 +23,7 @@ from fedkd.models.base import (
 )
 from fedkd.models.device import module_device
 from fedkd.models.featurized import ModelInputs, prefetch, training_batches
-from fedkd.models.hardware import autocast, classifier_option, unwrap
+from fedkd.models.hardware import autocast, autocast_to, classifier_option, unwrap
 from fedkd.models.head import output_layer
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
 from fedkd.models.training.optimizer import Optimizer
@@ -197,6 +199,25 @@ def last_gain(losses: Sequence[float]) -> int:
     return last
 
 
+def cpu_has_bfloat16() -> bool:
+    """Return whether the CPU has instructions for bfloat16, which PyTorch uses through oneDNN."""
+    capabilities = torch.cpu.get_capabilities()
+    has_instructions = any(map(capabilities.get, ("avx512_bf16", "amx_bf16", "bf16")))
+    return has_instructions and torch.backends.mkldnn.is_available()
+
+
+def training_autocast(classifier: Classifier) -> AbstractContextManager[object]:
+    """Like :func:`~fedkd.models.hardware.autocast`, but by default in bfloat16 on some CPUs too.
+
+    Predictions on a CPU stay in float32, so that a saved model gives the same ones on every CPU.
+    """
+    if classifier_option(classifier, "gains_from_bfloat16") and not current_runtime().deterministic:
+        device = module_device(classifier.module)
+        if device.type == "cpu" and cpu_has_bfloat16():
+            return autocast_to("bfloat16", device)
+    return autocast(classifier)
+
+
 def training_step(
     classifier: Classifier,
     inputs: ModelInputs,
@@ -222,7 +243,7 @@ def training_step(
         if step_config.training_step:
             value = step_config.training_step(classifier, inputs, loss, micro)
         else:
-            with autocast(classifier):
+            with training_autocast(classifier):
                 logits = classifier.logits(inputs, micro)
             value = loss(logits.float(), torch.from_numpy(micro))
         if len(micro) < len(indices):

@@ -23,6 +23,24 @@ def fine_tuning(folder: Path, changes):
     return tiny(folder, values, {"clients.count": 2}, changes, public=True)
 
 
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, 3),
+        ({"rounds": 4}, 4),
+        ({"client_fraction": 0.5}, 5),
+        ({"student.frozen_layers": 0}, 5),
+        ({"student.lora_rank": 2}, 5),
+        ({"teacher.name": None}, 5),
+        ({"data.input_type": "pair", "data.input_columns": ["a", "b"]}, 5),
+    ],
+)
+def test_default_fine_tuning_takes_fewer_rounds(tmp_path, changes, expected):
+    table = {"name": "anchored"} | {key: x for key, x in changes.items() if "." not in key}
+    others = {key: x for key, x in changes.items() if "." in key}
+    assert fine_tuning(tmp_path, others | {"algorithm": [table]}).plan.algorithm.rounds == expected
+
+
 def forecast(scenario):
     notice = dict(dry_run(scenario).releases).get("fine-tuning")
     return notice and notice.details
