@@ -237,7 +237,8 @@ class LocalEngine(TurnTakingEngine):
         report = self._await_report(started)
         if report.obstacle:
             self.pools.explain(f"a worker cannot run a task: {report.obstacle}")
-            return self._finish(self._as_in_worker(started.task))
+            task: Task[Result] = started.task
+            return self._finish(self._as_in_worker(task))
         result: Result = report.deliver()
         return result
 

@@ -3,7 +3,7 @@
 import multiprocessing
 import os
 import re
-from typing import NamedTuple
+from dataclasses import dataclass
 
 import psutil
 
@@ -23,7 +23,8 @@ MAX_LANES_PER_CORE = 4  # More would only fill the memory.
 MAX_DEFAULT_LANES = 16  # Beyond that, the driver cannot keep up with the replies.
 
 
-class Lanes(NamedTuple):
+@dataclass(frozen=True)
+class Lanes:
     """The tasks that run at once.
 
     Attributes:
