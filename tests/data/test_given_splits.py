@@ -13,6 +13,8 @@ from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.samples import Samples
 from fedkd.data.split.corpus import load_corpus
 from fedkd.errors import DataError
+from fedkd.topics.config import TopicsConfig
+from fedkd.topics.data import corpus as topic_corpus
 from tests.app.deploy.federation import init_deployment
 from tests.app.deploy.jobs import submit
 from tests.app.deploy.reviews import configure
@@ -131,3 +133,10 @@ def test_deployed_client_divides_its_file_alike(tmp_path, test_file):
     assert train.text == marked("train")[is_own_file:] and set(train.columns) == {"label"}
     assert test.text == (tuple(ROWS.text[:2]) if is_own_file else marked("test"))
     assert read_samples(client, plan.settings).num_train == 40
+
+
+def test_column_gives_the_splits_of_documents():
+    ROWS.assign(split=SPLITS).to_csv("rows.csv", index=False)
+    corpus = topic_corpus.load_corpus("rows.csv", DataConfig(source="rows.csv"), TopicsConfig())
+    assert corpus.samples.text == marked("train") + marked("validation") + marked("test")
+    assert corpus.is_test.tolist() == [False] * 50 + [True] * 10

@@ -11,9 +11,10 @@ from fedkd._utils.files import list_files
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import find_dataset, load_catalog
 from fedkd.data.config import BaseReaderConfig
-from fedkd.data.readers.sources import ResolvedSource, read_source, resolve_sources
+from fedkd.data.readers.sources import ResolvedSource, resolve_sources
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import concat_datasets
+from fedkd.data.split.given import read_splits
 from fedkd.data.types.image_paths import refuse_image_paths
 from fedkd.errors import DataError, closest
 from fedkd.topics.config import TopicsConfig
@@ -136,7 +137,7 @@ def _resolve_raw(source: CorpusSource) -> tuple[ResolvedSource, ...]:
 
 def _read(resolved: ResolvedSource, columns: ColumnNames) -> TopicCorpus:
     """Read all splits of one source of raw texts."""
-    content = read_source(resolved, columns, _SPLITS)
+    content = read_splits(resolved, columns, _SPLITS)
     tables = {split: content.tables[split] for split in _SPLITS if split in content.tables}
     refuse_image_paths(tables["train"].inputs, "data.source")
     if columns.label != DEFAULT_LABEL_COLUMN and tables["train"].label is None:
