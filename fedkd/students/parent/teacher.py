@@ -34,15 +34,11 @@ from fedkd.students.student_trainer import StudentTrainer
 
 # Limits on the replayed samples per query. While real rows correct the student, more would let two
 # synthetic distributions decide the boundary between old and new classes, most of all if one was
-# rebuilt. The final intercepts then give the rows that are gone their full weight.
+# rebuilt. The final calibration replays more of them.
 MAX_REPLAY_RATIO = 0.5
 MAX_REBUILT_RATIO = 0.1
 MAX_FINAL_RATIO = 2.0  # This and the next only bound the time.
 MAX_CALIBRATION_RATIO = 8.0
-# The exponent of the analytic prior correction. Replayed samples alone restore too little of the
-# prior, since real rows lie closer to the new classes. With all of the correction, they overshoot,
-# unless they were rebuilt.
-PRIOR_CORRECTION = 0.75
 # At a replayed sample, the weight of a job in which such samples took part. The parent has the
 # rest. Either alone costs accuracy: the job in the old classes, and the parent in the new ones.
 STAND_IN_TRUST = 0.5
@@ -129,16 +125,7 @@ class Update:
         """Return the targets after rounds, which restore the class frequencies of the gone rows."""
         limit = MAX_CALIBRATION_RATIO if only_calibrates else MAX_FINAL_RATIO
         rows = self._choose_rows(len(probs), limit, only_gone=True)
-        ratio = self._ratio(only_gone=True)
         probs = self._restore_undeclared(probs)
-        if ratio > self._round_limit and not len(self.stand_ins):
-            # By Bayes's rule, the old classes' odds grow with the rows that the rounds lacked.
-            counts, _ = self.job.arrays(self.parent.class_names)
-            old = counts[self.parent.classes].sum() / counts.sum()
-            factors = np.ones(len(counts))
-            factors[self.parent.classes] = (old + ratio) / (old + self._round_limit)
-            exponent = 1 if self._kept_samples is None else PRIOR_CORRECTION
-            probs = smooth_probs(probs, factors**exponent)
 
         def calibrated(samples: Inputs) -> Float64Array:
             return fit_to_labels(student(self.queries), probs).apply(student(samples))
