@@ -3,6 +3,7 @@
 from functools import partial
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedkd
@@ -149,6 +150,14 @@ def test_marker_is_no_value_of_a_quantity_without_negative_ones(lowest, num_labe
 def test_site_with_only_markers_is_named():
     with raises(ValueError, key="sites[1]"):
         fit_quickly([tickets([0, 1, 2]), tickets([-1])])
+
+
+@pytest.mark.slow
+def test_topics_are_not_scored_against_a_marker():
+    sites = [partly_labeled([0, 1, 2], seed) for seed in (0, 1)]
+    blank = [rows.assign(label=rows.label.replace(-1, pd.NA).astype("Int64")) for rows in sites]
+    marked, missing = (fedkd.fit(own, topics=3, progress=False).metrics for own in (sites, blank))
+    assert marked["nmi"].tolist() == missing["nmi"].tolist()
 
 
 @pytest.mark.slow

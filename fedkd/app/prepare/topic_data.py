@@ -132,7 +132,9 @@ def split_corpus(scenario: TopicScenario, seed: int) -> CorpusSplit:
     if data.transfer.source:
         columns = data.model_dump(include={"text_column", "delimiter", "on_bad_rows"})
         with rescope_error_key("data.source", "data.transfer.source"):
-            other = load_corpus(data.transfer.source, BaseReaderConfig(**columns), topics, seed)
+            other = load_corpus(
+                data.transfer.source, BaseReaderConfig(**columns), topics, seed, is_public=True
+            )
         kept = np.sort(generator.permutation(len(other.samples))[: data.transfer.max_samples])
         public = Samples.of(other.samples.inputs[kept])
         warnings += other.warnings

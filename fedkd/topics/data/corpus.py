@@ -1,8 +1,9 @@
 """Load a topic modeling corpus from raw texts, an OCTIS directory or the synthetic generator."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -11,11 +12,17 @@ from fedkd._utils.files import list_files
 from fedkd.data.catalog.download import fetch_dataset
 from fedkd.data.catalog.recipes import find_dataset, load_catalog
 from fedkd.data.config import BaseReaderConfig
-from fedkd.data.readers.sources import ResolvedSource, resolve_sources
+from fedkd.data.readers.sources import (
+    ResolvedSource,
+    Source,
+    read_each,
+    resolve_sources,
+)
 from fedkd.data.readers.tables import ColumnNames
 from fedkd.data.samples import concat_datasets
 from fedkd.data.split.given import read_splits
 from fedkd.data.types.image_paths import refuse_image_paths
+from fedkd.data.unlabeled import find_unlabeled
 from fedkd.errors import DataError, closest
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data.documents import (
@@ -65,7 +72,12 @@ def blame_columns(words_column: str | None) -> Iterator[None]:
 
 
 def load_corpus(
-    source: CorpusSource, data: BaseReaderConfig, topics: TopicsConfig, seed: int = 0
+    source: CorpusSource,
+    data: BaseReaderConfig,
+    topics: TopicsConfig,
+    seed: int = 0,
+    *,
+    is_public: bool = False,
 ) -> TopicCorpus:
     """Load the documents of a topic scenario, with any labels.
 
@@ -76,6 +88,7 @@ def load_corpus(
         data: The columns and parsing options of raw texts. The default label column is optional.
         topics: Names any column with the documents' words, and their stop words.
         seed: Random seed of the synthetic corpus.
+        is_public: Whether these are public documents, whose texts may have any heading.
 
     Raises:
         DataError: If the source cannot be read, or a column is missing.
@@ -84,7 +97,14 @@ def load_corpus(
     if source != NAME and folder is None:
         columns = replace(document_columns(data, topics.words_column), label=data.label_column)
         with blame_columns(topics.words_column):
-            parts = {found.name: _read(found, columns) for found in _resolve_raw(source)}
+            sources = [replace(found, finds_text=is_public) for found in _resolve_raw(source)]
+            contents = read_each(sources, partial(read_splits, columns=columns, splits=_SPLITS))
+            tables = [table for content in contents for table in content.tables.values()]
+            markers = find_unlabeled(
+                set[str]().union(*(table.label or () for table in tables)) - {""},
+                declared=[name for content in contents for name in content.class_names or ()],
+            )
+            parts = {content.name: _to_corpus(content, columns, markers) for content in contents}
         corpus = concat_corpora(list(parts.values()))
         texts = {name: part.samples.inputs for name, part in parts.items()}
         warnings = check_stop_words(topics.preprocessing, texts)
@@ -135,14 +155,13 @@ def _resolve_raw(source: CorpusSource) -> tuple[ResolvedSource, ...]:
     return resolve_sources(source)
 
 
-def _read(resolved: ResolvedSource, columns: ColumnNames) -> TopicCorpus:
-    """Read all splits of one source of raw texts."""
-    content = read_splits(resolved, columns, _SPLITS)
+def _to_corpus(content: Source, columns: ColumnNames, markers: Collection[str]) -> TopicCorpus:
+    """Join all splits of one source of raw texts. The labels in ``markers`` count as missing."""
     tables = {split: content.tables[split] for split in _SPLITS if split in content.tables}
     refuse_image_paths(tables["train"].inputs, "data.source")
     if columns.label != DEFAULT_LABEL_COLUMN and tables["train"].label is None:
         raise DataError(
-            f"$key is $value, but {resolved.name} has no such column.",
+            f"$key is $value, but {content.name} has no such column.",
             key="data.label_column",
             value=columns.label,
             suggestion=closest(columns.label or "", tables["train"].columns),
@@ -150,8 +169,9 @@ def _read(resolved: ResolvedSource, columns: ColumnNames) -> TopicCorpus:
         )
     origins = [(t.origin, number) for t in tables.values() for number in t.row_numbers]
     values = [label for t in tables.values() for label in t.label or [""] * len(t.inputs)]
+    values = ["" if label in markers else label for label in values]
     labels, names = encode_labels(values, content.class_names if any(values) else None, origins)
     samples = concat_datasets(table.samples for table in tables.values())
     is_test = [split == "test" for split, table in tables.items() for _ in table.row_numbers]
-    samples = samples.with_columns(label=labels, domain=(resolved.name,) * len(labels))
+    samples = samples.with_columns(label=labels, domain=(content.name,) * len(labels))
     return TopicCorpus(samples, names, np.array(is_test), content.warnings)

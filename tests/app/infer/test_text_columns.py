@@ -89,6 +89,13 @@ def test_sites_public_samples_and_new_texts_have_their_own_headings(is_file):
         assert result.student.predict(NEW).tolist() == predicted.tolist()
 
 
+@pytest.mark.slow
+def test_topics_take_public_documents_under_another_heading():
+    sites = [reviews(0), reviews(1, "feedback")]
+    result = fedkd.fit(sites, topics=3, public=PUBLIC.to_frame("snippet"), progress=False)
+    assert_headings_are_named(result)
+
+
 def test_text_column_that_no_site_has_is_a_mistake():
     for seed in (0, 1):
         reviews(seed).to_csv(f"{seed}.csv", index=False)
