@@ -13,7 +13,8 @@ trains one *student* for each ``[[method]]``. :mod:`fedkd.topics.loss` has the s
 
 A teacher also answers for themes that it has never seen. Its answer for a document is therefore
 weighted by its client's share of the private documents in that document's cluster, which is called
-*routing*. A single teacher needs no weights, and instead also sends its posteriors for the paper's
+*routing*. Without such counts, it is weighted by how well it predicts that document's own words.
+A single teacher needs no weights, and instead also sends its posteriors for the paper's
 2-Wasserstein term. To write a variant, copy this file and change its ``name``.
 """
 
@@ -25,6 +26,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from pydantic import Field
+from scipy.sparse import csr_array
 
 from fedkd.algorithms import (
     Facts,
@@ -57,6 +59,7 @@ MAX_CLUSTERS = 100
 # A client's count in a cluster gets this fraction of the count that its size alone suggests. In a
 # cluster where no client has a group of documents, the teachers are thus weighted by size.
 SMOOTHING = 0.1
+MIN_FIT = 1e-9  # so that a document without a known word gets the mean by size
 MAX_LATENT = 20.0  # Posteriors are batch-normalized, so this bound on their values is generous.
 _CONSENT = ("predictions", "topic_summary")
 
@@ -179,10 +182,11 @@ class TopicDistillation(TopicAlgorithm):
         public = self.read(federation.queries)
         weights = self.route(federation, vocabulary, public)
         trained = federation.sum("topic_teacher", 0).clients
+        bags = vocabulary.count(public.words) if federation.facts.skips_cluster_sums else None
         labels = {}
         for index, temperature in enumerate(self.temperatures):
             answers = federation.gather("word_probabilities", index, trained)
-            labels[temperature] = _average(federation, answers, weights, len(vocabulary))
+            labels[temperature] = _average(federation, answers, weights, len(vocabulary), bags)
 
         settings = student_settings(self.topics)
         inputs = DocumentInputs.of(public, vocabulary, settings.encoder, federation.cache_dir)
@@ -269,13 +273,24 @@ def _average(
     answers: Mapping[str, Values],
     weights: Mapping[str, Array],
     vocab_size: int,
+    bags: csr_array | None,
 ) -> torch.Tensor:
-    """Return the weighted mean of the answers, shape (num_docs, vocab_size)."""
+    """Return the weighted mean of the answers, shape (num_docs, vocab_size).
+
+    Args:
+        federation: Gets any warning.
+        answers: Each client's "probs".
+        weights: Each client's weight for each document, shape (num_docs,).
+        vocab_size: The number of words.
+        bags: The documents' word counts, if no client has counted its own documents near them. An
+            answer then also counts in proportion to its probability of the document's words.
+    """
     total = np.zeros((federation.facts.num_queries, vocab_size))
     silent = []
     for name, reply in answers.items():
         probs = reply["probs"][:, :vocab_size]
-        total += weights[name][:, None] * probs
+        fit = 1.0 if bags is None else bags.sign().multiply(probs).sum(axis=1) + MIN_FIT
+        total += (fit * weights[name])[:, None] * probs
         if not probs.any():
             silent.append(name)
     reason = "fewer documents or words than a teacher has topics"

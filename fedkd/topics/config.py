@@ -53,8 +53,8 @@ class TopicModelConfig(BaseConfig):
     )
     epochs: PositiveInt | None = Field(
         None,
-        description="Number of training epochs. Defaults to 20 or, on small corpora, enough for "
-        "300 steps (100 for a teacher). A student with a random start takes 40, or 1,000 steps.",
+        description="Number of training epochs. Defaults to 30 (20 for a teacher) or, on small "
+        "corpora, enough for 300 steps (100). From a random start, a student takes 40, or 1,000.",
     )
     batch_size: Annotated[int, Field(ge=2)] | None = Field(
         None, description="Number of documents per training batch. Defaults to 128."

@@ -54,9 +54,9 @@ def test_routing_gives_a_document_to_the_teacher_that_knows_its_theme(tmp_path):
 
 
 @pytest.mark.slow
-def test_sites_without_consent_to_counts_are_weighted_by_size(tmp_path):
+def test_without_any_counts_a_document_goes_to_the_teacher_that_predicts_its_words(tmp_path):
     ice, sun, warnings = mass_on_ice(tmp_path, {"privacy.allow": DECLINE})
-    np.testing.assert_allclose([*ice, *sun], 90 / 120, atol=2e-3)
+    np.testing.assert_allclose([*ice, *sun], [1] * 10 + [0] * 30, atol=2e-3)
     assert "step_declined" not in warnings  # The scenario itself has ruled the step out.
 
 

@@ -8,7 +8,7 @@ from fedkd.topics.config import TopicInputs, TopicModelConfig, TopicsConfig
 # The default epochs, and the fewest steps that they are raised to on a small corpus. A teacher that
 # trains longer fits the rare words of its own documents, and passes on less coherent topics.
 DEFAULT_TRAINING = {"teacher": (20, 100), "student": (40, 1000)}
-WARM_TRAINING = (20, 300)  # of a student that starts from a factorization
+WARM_TRAINING = (30, 300)  # of a student that starts from a factorization
 
 
 @dataclass(frozen=True)
