@@ -16,6 +16,7 @@ from benchmarks.quality import (
     leakage,
     mixed_teachers,
     papers,
+    readme_calls,
     shapes,
     site_counts,
 )
@@ -30,6 +31,7 @@ _MODULES = (
     fine_tuning,
     mixed_teachers,
     backdoors,
+    readme_calls,
     papers,
     growth,
     site_counts,
