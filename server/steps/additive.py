@@ -163,8 +163,10 @@ class AdditiveStep:
             mean = predictions.read(position, slice(0, step.num_queries)).astype(np.float64)
             if predictions.mask is not None:
                 mean[~predictions.mask[position]] = 0
-            summary = read_arrays(self.folder / _SUMS_FILE) if self._has_summary else {}
-            return Part(group, {"probs": len(group) * mean, **summary})
+            arrays = {"probs": len(group) * mean}
+            if self._has_summary:
+                arrays["summary"] = read_arrays(self.folder / _SUMS_FILE)["summary"].astype(float)
+            return Part(group, arrays)
 
         def encode(probs: Float64Array) -> FloatArray:
             release = self.context.plan.release  # Topic plans have none, and never call this.

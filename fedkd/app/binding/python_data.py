@@ -127,7 +127,7 @@ def bind_data(values: Table) -> None:
 def _find_other_headings(site: SiteData, data: Table) -> Iterator[str]:
     """Yield the column in which the reader will find a site's texts, if it lacks the usual one."""
     roles = role_columns(data | {"labeled": True})
-    frame = site.splits.get("train")
+    frame: Any = site.splits.get("train")
     headings = list(column_names(frame) or ())
     names = name_columns(headings, roles.values())
     if list(wanted_columns(data)) == [roles.get("text")] and roles["text"] not in names:

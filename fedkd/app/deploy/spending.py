@@ -21,7 +21,6 @@ from fedkd.federation.privacy.config import PrivacyPolicy
 from fedkd.federation.privacy.guarantee import get_privacy_unit, guarantees_by_client, weakest_unit
 from fedkd.federation.privacy.ledger import LEDGER_FILE, LedgerEntry, read_ledger
 from fedkd.federation.privacy.policy import POLICY_FILE
-from fedkd.federation.protocol.receipts import RECEIPT
 
 
 class _PolicyBudget(BaseModel):
@@ -84,4 +83,4 @@ def _order(entry: LedgerEntry) -> tuple[str, int]:
 
     The files' own times would not do, since a copied or restored directory has other ones.
     """
-    return entry.get("time", ""), entry.get(RECEIPT, {}).get("number", 0)
+    return entry.get("time", ""), entry.get("receipt", {}).get("number", 0)

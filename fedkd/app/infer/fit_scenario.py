@@ -297,8 +297,8 @@ def topic_scenario(
         given: The roles that arguments set. The text column may remain to be inferred.
         num_topics: The number of topics.
     """
-    tables = read_tables([site.source for site in sites], given)
-    tables, given = settle_text(tables, given, partial(read_public_columns, request.public))
+    read = read_tables([site.source for site in sites], given)
+    tables, given = settle_text(read, given, partial(read_public_columns, request.public))
     roles = replace(given, text=choose_text(tables, given), label=given.label or "label")
     settings = topic_settings(request, roles, num_topics, one_client_per_site(len(sites)))
     return InferredScenario({"name": "topics", **settings}, [])

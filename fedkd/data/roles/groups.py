@@ -11,9 +11,9 @@ from fedkd._utils.arrays import BoolArray, Int32Array, Int64Array
 from fedkd.columns.cells import chain_cells, factorize, representative_rows, to_cells
 from fedkd.columns.names import IDENTIFIER, NUMBERED, matches
 from fedkd.columns.people import find_people
+from fedkd.columns.typical_names import NAMES
 from fedkd.data.readers.cleaning import all_numeric, sort_class_names, to_label
 from fedkd.data.roles.data_profile import (
-    NAMES,
     ColumnRoles,
     Columns,
     has_titles,

@@ -203,7 +203,7 @@ def cpu_has_bfloat16() -> bool:
     """Return whether the CPU has instructions for bfloat16, which PyTorch uses through oneDNN."""
     capabilities = torch.cpu.get_capabilities()
     has_instructions = any(map(capabilities.get, ("avx512_bf16", "amx_bf16", "bf16")))
-    return has_instructions and torch.backends.mkldnn.is_available()
+    return has_instructions and bool(torch.backends.mkldnn.is_available())  # type: ignore[no-untyped-call]
 
 
 def training_autocast(classifier: Classifier) -> AbstractContextManager[object]:

@@ -36,11 +36,10 @@ def factorize(
     from sklearn.decomposition import NMF  # noqa: PLC0415  # slow import
 
     rows = slice(None, None, -(-bags.shape[0] // MAX_DOCUMENTS))
-    vectors = vocabulary.tfidf(bags[rows].sign())
-    if num_topics > min(vectors.shape) or not vectors.nnz:
+    own = vocabulary.tfidf(bags[rows].sign())
+    if num_topics > min(own.shape) or not own.nnz:
         return None
-    if soft_labels is not None:
-        vectors = np.asarray(vectors + unit(soft_labels[rows]), np.float32)
+    vectors = own if soft_labels is None else np.asarray(own + unit(soft_labels[rows]), np.float32)
     model = NMF(num_topics, init="nndsvda", max_iter=NUM_ITERATIONS, tol=0, random_state=0)
     return unit(model.fit(vectors).components_)
 
