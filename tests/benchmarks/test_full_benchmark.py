@@ -15,6 +15,7 @@ from benchmarks.suite.cases import CASES, Case
 from benchmarks.suite.federations import deal
 from benchmarks.suite.scores import PooledData
 from fedkd.app.run.task_type import get_task
+from tests.topics.synthetic import themed_texts
 
 
 def test_site_gains_are_paired_by_site_and_seed():
@@ -31,7 +32,13 @@ def test_site_gains_are_paired_by_site_and_seed():
 @pytest.fixture
 def tiny_case(monkeypatch):
     def tables(folder, seed):
-        return {"data": {"source": "generated:moods", "max_samples": 200}, "clients": {"count": 4}}
+        source = folder / "moods"
+        source.mkdir(exist_ok=True)
+        rows = themed_texts({"ice": 150, "sun": 150}).drop_duplicates("text")
+        rows = rows.sample(frac=1, random_state=0)
+        rows[:200].to_csv(source / "train.csv", index=False)
+        rows[200:].to_csv(source / "test.csv", index=False)
+        return {"data": {"source": str(source)}, "clients": {"count": 4}}
 
     model = {"model": "bow", "epochs": 1, "num_features": 256, "hidden_size": 8}
     monkeypatch.setitem(comparison.CASES, "gusto", Case("Tiny", model, tables))

@@ -69,7 +69,7 @@ def test_small_losses_add_up_to_a_regression_against_the_best(tmp_path, monkeypa
 
 def test_small_federation_trains_on_its_rows_and_tests_on_the_rest(tmp_path):
     data = PooledData.of(CASES["iris"].scenario(0, tmp_path))
-    assert np.bincount(owners(data.train)).tolist() == [30, 30, 30]
+    assert np.bincount(owners(data.train)).tolist() == [30, 30, 29]  # One is also a test row.
     assert len(data.test) == 60
 
 

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from typer.testing import CliRunner
@@ -106,6 +107,8 @@ def test_calibration_drops_samples_without_text_or_label(student, tmp_path):
 
 def test_missing_column_error_names_the_cli_option(student, tmp_path):
     file = write_rows(tmp_path / "rows.csv", 50)
+    rows = pd.read_csv(file)  # The only column of texts would be found under any heading.
+    rows.assign(reply=list(rows["review"])[::-1]).to_csv(file, index=False)
     for column, option in ("review", "--text"), ("verdict", "--label"):
         file.write_text(file.read_text().replace(column, "other"))
         with raises(DataError, key=option, value=column):
