@@ -70,8 +70,16 @@ class Cancellation:
 
     @property
     def factor(self) -> float:
-        """The fraction of the detail to keep, from 0 to 1."""
+        """The fraction of the detail that this round alone would keep, from 0 to 1."""
         return float(np.interp(self.agreement, (MIN_AGREEMENT, MAX_AGREEMENT), (0, 1)))
+
+    def following(self, last_factor: float) -> float:
+        """Return the fraction of the detail to keep, given that of the last round.
+
+        The factors multiply, or many small steps would still fit the noise. Changes that agree
+        more than unrelated ones, such as those of newly sampled clients, start afresh.
+        """
+        return self.factor * (1.0 if self.agreement >= 1 else last_factor)
 
     def square(self, change: Float64Array) -> float:
         """Return the mean square of the entries of a change's detail."""

@@ -68,7 +68,8 @@ class RoundUpdate:
             have the same weights, there is only one row.
         step_size: The factor of the combined change.
         momentum: The factor of the student's last change.
-        detail_factor: What is kept of the combined change, apart from its calibration.
+        detail_factor: What is kept of the combined change, apart from its calibration. It
+            starts as the last round's.
     """
 
     rows: range

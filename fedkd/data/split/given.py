@@ -112,7 +112,8 @@ def drop_tested(train: Samples, test: Samples) -> tuple[Samples, list[Notice]]:
     """
     is_tested = find_copies(train, test)
     count = int(is_tested.sum())
-    if count in (0, len(train)):
+    # A row that could equal another by chance is no copy, but does not make the sets differ.
+    if not count or set(train.record_keys) <= set(test.record_keys):
         return train, []
     text = f"Left out {count:,} training samples that are also in the test set."
     notice = Notice(text, code="train_test_overlap", shareable=True, count=count)

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from scipy.linalg import hadamard
 
 from fedkd.aggregation.cancellation import Cancellation
 from fedkd.algorithms import Facts, softmax
@@ -20,7 +21,7 @@ SHIFT = 0.04 * np.outer(np.ones(20), [1, -1])
 
 
 def moved(folder, changes, **settings):
-    """Return what one round adds to the student's probabilities, if clients make these changes."""
+    """Return what the rounds add to the student's probabilities, if clients make these changes."""
 
     def client(change):
         def teach(index, student):
@@ -29,10 +30,10 @@ def moved(folder, changes, **settings):
         return MemoryClient(100, probs=UNIFORM, replies={TEACHING: teach})
 
     clients = {f"site-{index}": client(change) for index, change in enumerate(changes)}
-    algorithm = AnchoredRounds(rounds=2, **settings)
+    algorithm = AnchoredRounds(**{"rounds": 2} | settings)
     federation = MemoryFederation(algorithm, clients, Facts(2, 20, skips_validation=True), folder)
     federation.run()
-    return softmax(federation.students.result.history[1].student.logits, 2) - UNIFORM
+    return softmax(federation.students.result.history[-1].student.logits, 2) - UNIFORM
 
 
 @pytest.mark.parametrize(
@@ -51,6 +52,23 @@ def moved(folder, changes, **settings):
 )
 def test_round_keeps_the_detail_on_which_clients_do_not_cancel(tmp_path, changes, kept):
     np.testing.assert_allclose(moved(tmp_path, changes), kept / 2, atol=1e-4)
+
+
+def test_factors_of_successive_rounds_multiply_until_the_changes_agree_again(tmp_path):
+    def client(*changes):
+        def teach(index, student):
+            return {"probs": as_sent(softmax(student.logits, 2)) + changes[index - 1]}
+
+        return MemoryClient(100, probs=UNIFORM[:16], replies={TEACHING: teach})
+
+    # Each round has two new directions, which are orthogonal to all that the student has learned.
+    a, b, c, d, e = (0.004 * np.outer(row, [1, -1]) for row in hadamard(16)[1:6])
+    clients = {"x": client(a, c, e), "y": client(b - a / 2, d - c / 2, e)}
+    facts = Facts(2, 16, skips_validation=True)
+    federation = MemoryFederation(AnchoredRounds(rounds=4), clients, facts, tmp_path)
+    federation.run()
+    factors = [update.detail_factor for update in federation.students.result.updates.values()]
+    assert factors == pytest.approx([2 / 9, 4 / 81, 1], abs=0.01)
 
 
 def test_no_client_can_stop_bounded_rounds(tmp_path):
