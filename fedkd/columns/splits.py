@@ -23,7 +23,7 @@ _HEADINGS = (  # If several columns assign a row, the one that is listed first c
     r"(data|data ?set|official|original|ml) ?split|split ?(name|type|set|label)|splits",
     f"train(ing)?( ?(or )?({_ANY}))+{_SUFFIX}",
     "is ?(train(ing)?|test)",
-    "(data ?|sub ?)?set( name| type)?|(data )?partition|fold",
+    "(data ?|sub ?)?set( name| type)?|(data )?partition|fold|usage",
 )
 _TRUE = "true|yes|1( 0)?"
 _FALSE = "false|no|0( 0)?"
@@ -34,8 +34,8 @@ def split_headings(names: Iterable[str]) -> list[str]:
     """Return the names of the columns that may assign splits, the most telling one first.
 
     Example:
-        >>> split_headings(["Set", "age", "train_test", "test_result"])
-        ['train_test', 'Set']
+        >>> split_headings(["Set", "age", "train_test", "test_result", "Usage"])
+        ['train_test', 'Set', 'Usage']
     """
     found = [name for name in names if matches(name, "|".join(_HEADINGS))]
     return [name for pattern in _HEADINGS for name in found if matches(name, pattern)]

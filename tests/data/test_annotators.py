@@ -61,6 +61,7 @@ def test_responses_in_argilla_decide_and_never_its_suggestion(tmp_path, suffix, 
     [
         (["predicted_label", "score", "queue"], "queue"),
         (["model_label", "class"], "class"),
+        (["gpt4_label", "class"], "class"),
         (["label.suggestion", "label.suggestion.score"], None),
     ],
 )
