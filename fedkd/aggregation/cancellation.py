@@ -20,6 +20,9 @@ from fedkd._utils.arrays import Float64Array
 # start between the two. Lower limits let them fit more noise, and higher ones slow down clean data
 # under extreme label skew.
 MIN_AGREEMENT, MAX_AGREEMENT = 0.5, 0.75
+# Rounds that have begun well fade out, and take at most two more whole steps in all. Clean labels
+# cancel too once the student is near its optimum, and stopping at once cost them two points.
+MIN_DECAY = 2 / 3
 MIN_MEASURED_QUERIES = 200
 _TINY = 1e-12
 
@@ -73,13 +76,15 @@ class Cancellation:
         """The fraction of the detail that this round alone would keep, from 0 to 1."""
         return float(np.interp(self.agreement, (MIN_AGREEMENT, MAX_AGREEMENT), (0, 1)))
 
-    def following(self, last_factor: float) -> float:
-        """Return the fraction of the detail to keep, given that of the last round.
+    def following(self, last_factor: float | None) -> float:
+        """Return the fraction of the detail to keep, given that of any last anchored round.
 
         The factors multiply, or many small steps would still fit the noise. Changes that agree
         more than unrelated ones, such as those of newly sampled clients, start afresh.
         """
-        return self.factor * (1.0 if self.agreement >= 1 else last_factor)
+        if last_factor is None or self.agreement >= 1:
+            return self.factor
+        return max(self.factor, MIN_DECAY) * last_factor
 
     def square(self, change: Float64Array) -> float:
         """Return the mean square of the entries of a change's detail."""

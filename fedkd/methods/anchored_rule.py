@@ -68,8 +68,8 @@ class RoundUpdate:
             have the same weights, there is only one row.
         step_size: The factor of the combined change.
         momentum: The factor of the student's last change.
-        detail_factor: What is kept of the combined change, apart from its calibration. It
-            starts as the last round's.
+        detail_factor: What is kept of the combined change, apart from its calibration.
+        last_detail_factor: That of the last anchored round, if there was one.
     """
 
     rows: range
@@ -86,6 +86,7 @@ class RoundUpdate:
     step_size: float = 0.0
     momentum: float = 0.0
     detail_factor: float = 1.0
+    last_detail_factor: float | None = None
 
 
 @dataclass(frozen=True)

@@ -193,7 +193,7 @@ class Updater:
 
         changes = self.rule.recorded(anchor, map(measure, changes), update)
         change = self._combine(anchor, changes, update.min_gain_share)
-        update.detail_factor = cancellation.following(update.detail_factor)
+        update.detail_factor = cancellation.following(update.last_detail_factor)
         if update.detail_factor < 1:
             change = change - (1 - update.detail_factor) * Cancellation(anchor).detail(change)
         targets = anchored_targets(anchor, change, update.step_size)

@@ -68,7 +68,7 @@ def test_factors_of_successive_rounds_multiply_until_the_changes_agree_again(tmp
     federation = MemoryFederation(AnchoredRounds(rounds=4), clients, facts, tmp_path)
     federation.run()
     factors = [update.detail_factor for update in federation.students.result.updates.values()]
-    assert factors == pytest.approx([2 / 9, 4 / 81, 1], abs=0.01)
+    assert factors == pytest.approx([2 / 9, 2 / 9 * 2 / 3, 1], abs=0.01)
 
 
 def test_no_client_can_stop_bounded_rounds(tmp_path):
