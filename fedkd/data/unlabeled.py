@@ -12,7 +12,8 @@ CODES = (-1, -9, -99, -100, -999, -9999, -99999)  # -100 is PyTorch's `ignore_in
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
 _RATING = re.compile(r"[+-]?\d|[★⭐]")
 _WORD = re.compile(
-    r"[\[(<_]*((un|not?[ _-]?)(label(l?ed)?|annotated|rated)|no[ _-]rating|unsup|tbd)[\])>_]*|nan|<na>"
+    r"[\[(<_]*((un|not?[ _-]?)(label(l?ed)?|annotated|rated)|no[ _-]rating|unsup|tbd)[\])>_]*"
+    r"|nan|<na>"
     r"|#(n/a|div/0!|value!|ref!|name\?|num!|null!)",  # the errors of a spreadsheet's formulas
     re.IGNORECASE,
 )
