@@ -7,6 +7,7 @@ import pytest
 
 from fedkd.data.types.text import Texts
 from fedkd.students.parent.experience import Experience
+from fedkd.students.parent.memory import Memory
 from fedkd.students.parent.teacher import Update
 
 OLD = ["kept", "absent"]
@@ -31,10 +32,11 @@ def test_job_decides_the_new_class_only_beside_the_classes_that_it_has(stage):
     job = Experience.of({"kept": 20, "absent": 0, "new": 100}, 0, {"east": 120})
     queries = Texts(["kept", "like new"] * 30)
     probs = opinion(queries)
-    memory = Texts(["kept", "kept, like new", "absent, like new"])
-    update = Update(parent, job, queries, probs, seed=0)
+    kept = Texts(["kept", "kept, like new", "absent, like new"])
     before = Experience.of(dict.fromkeys(OLD, 200), 0, {"north": 400})
-    vars(update).update(before=before, _kept_samples=memory, _memory=memory)
+    own = predict_old(kept)
+    memory = Memory(before, job, kept, False, own, own.argmax(axis=1), np.ones(3, bool))
+    update = Update(parent, memory, queries, probs, seed=0)
 
     if stage == "round":
         targets = update.round_targets(probs, len(probs), opinion)

@@ -71,6 +71,11 @@ class Experience:
         effective = np.array([self.effective.get(name, 0.0) for name in class_names])
         return counts.clip(_MIN_COUNT), effective.clip(_MIN_COUNT)
 
+    def as_largest(self, class_names: Sequence[str]) -> Experience:
+        """Return a guess for an unknown parent: each of its classes is like this job's largest."""
+        count, effective = (float(each.max()) for each in self.arrays([*self.counts]))
+        return Experience(dict.fromkeys(class_names, count), dict.fromkeys(class_names, effective))
+
     def fraction_gone(self, job: Experience) -> Float64Array:
         """Return the fraction of each class's samples that a later job lacks, (num_classes,).
 

@@ -1,9 +1,4 @@
-"""Samples that stand in for the parent's data, and how they join a student's training set.
-
-The queries resemble only the new data. A student that learned on them alone would forget whatever
-those lack, such as a class or a site. So it also rehearses samples like the parent's, as in
-generative replay (Shin et al., 2017). They stay on the server.
-"""
+"""Append replayed samples to a student's training set, after the queries."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace

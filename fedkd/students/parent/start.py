@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedkd._utils.arrays import Float64Array, Int64Array
+from fedkd._utils.arrays import Int64Array
 from fedkd.models import Classifier, parse_model
 from fedkd.models.base import BIN_TENSORS
 from fedkd.models.bow.classifier import BowClassifier, BowNetwork
@@ -80,13 +80,6 @@ def _inherit_network(
         return None
     sizes = student.encoder, student.module.hidden_sizes, size
     return replace(student, module=parent.restore(*sizes, weights))
-
-
-def read_discriminant(parent: CombinedClassifier) -> Float64Array:
-    """Return the weights on unit embeddings and then the bias, shape (num_classes, dim + 1)."""
-    layer = parent.head.module.out
-    weight = layer.weight.numpy(force=True) * parent.encoder.embedding_dim**0.5
-    return np.column_stack([weight, layer.bias.numpy(force=True)]).astype(np.float64)
 
 
 def shares_frozen_model(parent: Path, student: ModelSpec) -> bool:
