@@ -58,22 +58,25 @@ class Network(nn.Module):
 
 def distill(start: Network, sites: Sequence[pd.DataFrame], public: pd.Series) -> Network:
     """Train a student on the teachers' mean probabilities, weighted by the sites' sizes."""
-    teachers = (_teach(start, site, DISTILLATION_EPOCHS) for site in sites)
+    teachers = (teach(start, site, DISTILLATION_EPOCHS) for site in sites)
     weighted = zip(_shares(sites), teachers, strict=True)
     soft_labels = sum(share * teacher.predict_proba(public) for share, teacher in weighted)
     return start.fit(public, soft_labels, DISTILLATION_EPOCHS)
 
 
-def fedavg(model: Network, sites: Sequence[pd.DataFrame]) -> Network:
+def fedavg(
+    model: Network, sites: Sequence[pd.DataFrame], num_rounds: int = FEDAVG_ROUNDS
+) -> Network:
     """Average the sites' weights after each of their epochs."""
-    for _ in range(FEDAVG_ROUNDS):
-        states = [_teach(model, site, 1).state_dict() for site in sites]
+    for _ in range(num_rounds):
+        states = [teach(model, site, 1).state_dict() for site in sites]
         weighted = list(zip(_shares(sites), states, strict=True))
         model.load_state_dict({k: sum(w * state[k] for w, state in weighted) for k in states[0]})
     return model
 
 
-def _teach(start: Network, site: pd.DataFrame, epochs: int) -> Network:
+def teach(start: Network, site: pd.DataFrame, epochs: int) -> Network:
+    """Train a copy of a network on a site's labels."""
     teacher = copy.deepcopy(start, {id(start.tokenizer): start.tokenizer})
     return teacher.fit(site["text"], torch.tensor(site["label"].to_numpy()), epochs)
 

@@ -61,29 +61,38 @@ def _distill(texts: Sequence[str], scores: pd.DataFrame) -> Any:
     return _classifier().fit(*copies, logisticregression__sample_weight=weights)
 
 
-def measure(case: str, run: str, seed: int) -> Record:
-    """Return each column's accuracy on the test texts of all classes that occur."""
-    train, test = (
-        pd.read_csv(data_dir() / case / f"{split}.csv", dtype=str)[["text", "label"]]
-        for split in ("train", "test")
+def train(rows: pd.DataFrame) -> Any:
+    """Return a site's own classifier."""
+    return _classifier().fit(rows["text"], rows["label"])
+
+
+def split(case: str, run: str, seed: int) -> tuple[list[pd.DataFrame], list[str], pd.DataFrame]:
+    """Return the sites' rows, and the public and the test texts of all classes that occur."""
+    rows, test = (
+        pd.read_csv(data_dir() / case / f"{part}.csv", dtype=str)[["text", "label"]]
+        for part in ("train", "test")
     )
-    train = train.drop_duplicates("text").sample(frac=1, random_state=seed)
-    counts = train["label"].value_counts().sort_index()
+    rows = rows.drop_duplicates("text").sample(frac=1, random_state=seed)
+    counts = rows["label"].value_counts().sort_index()
     is_large = counts >= 4 * TEXTS_PER_SITE + PUBLIC_TEXTS - 1
     names = np.random.default_rng(seed).choice(counts.index[is_large], 12, replace=False)
     known = [list(names[indices]) for indices in ROWS[run][1]]
-    block = train.groupby("label").cumcount() // TEXTS_PER_SITE
-    sites = [train[(block == i) & train["label"].isin(own)] for i, own in enumerate(known)]
+    block = rows.groupby("label").cumcount() // TEXTS_PER_SITE
+    sites = [rows[(block == i) & rows["label"].isin(own)] for i, own in enumerate(known)]
     occurring = (set.intersection if run == "absent" else set.union)(*map(set, known))
-    rest = train[(block >= len(sites)) & train["label"].isin(occurring)]
+    rest = rows[(block >= len(sites)) & rows["label"].isin(occurring)]
     public = list(rest.groupby("label").head(PUBLIC_TEXTS)["text"])
-    test = test[test["label"].isin(occurring)]
+    return sites, public, test[test["label"].isin(occurring)]
 
+
+def measure(case: str, run: str, seed: int) -> Record:
+    """Return each column's accuracy."""
+    sites, public, test = split(case, run, seed)
     teachers: list[Callable[[Sequence[str]], pd.DataFrame]] = []
-    for site, own in zip(sites, known, strict=True):
-        stuck_on = own[-1] if run == "stuck" and site is sites[-1] else None
-        model = _classifier().fit(site["text"], site["label"])
-        teachers.append(partial(_predict, model, stuck_on=stuck_on))
+    for site in sites:
+        is_stuck = run == "stuck" and site is sites[-1]
+        (stuck_on,) = set(site["label"]) - set(sites[0]["label"]) if is_stuck else (None,)
+        teachers.append(partial(_predict, train(site), stuck_on=stuck_on))
     settings = {"run.baselines": False, "data.test_size": 0, "seeds": [seed]}
     with TemporaryDirectory() as folder:
         result = fedkd.fit(
@@ -96,11 +105,10 @@ def measure(case: str, run: str, seed: int) -> Record:
         )
         predictions = [result.student.predict(list(test["text"])).astype(str)]
     tables = pd.concat(dict(enumerate(teacher(public) for teacher in teachers)))
-    pooled = pd.concat(sites)
     rivals = (
         _distill(public, tables.groupby(level=1).mean()),
         _distill(public, _cross_entropy(tables)),
-        _classifier().fit(pooled["text"], pooled["label"]),
+        train(pd.concat(sites)),
     )
     predictions += [model.predict(test["text"]) for model in rivals]
     hits = (np.mean(predicted == test["label"]) for predicted in predictions)

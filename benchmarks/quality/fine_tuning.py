@@ -14,10 +14,11 @@ import fedkd
 from benchmarks.evidence import Record, grid
 from benchmarks.experiment import Experiment, Results, format_mean, format_table
 from benchmarks.speed.processes import measure_process
-from benchmarks.suite.cases import data_dir
+from benchmarks.suite.cases import SEEDS, data_dir
 from fedkd.models.hf.hub import resolve_model_dir
 
 CHECKPOINT = "sentence-transformers/all-MiniLM-L6-v2"
+MODEL = {"model": "transformer", "name": CHECKPOINT}
 NUM_SITES = 3
 NUM_PRIVATE = 120
 NUM_PUBLIC = 150
@@ -51,9 +52,8 @@ def train(data: Path, run: str, seed: int) -> Record:
     fit = fedkd.fit  # imports most of fedkd
     start = time.process_time()
     if run == "fedkd":
-        settings = {"model": "transformer", "name": CHECKPOINT}
         options = {"public": public, "share": "probabilities", "n_jobs": 1, "progress": False}
-        model = fit(sites, "label", teachers=settings, student=settings, **options).student
+        model = fit(sites, "label", teachers=MODEL, student=MODEL, **options).student
     else:
         torch.manual_seed(seed)
         model = Network(str(resolve_model_dir(CHECKPOINT)), test["label"].nunique())
@@ -90,7 +90,7 @@ def _table(results: Results) -> str:
 
 
 EXPERIMENT = Experiment(
-    "fine-tuning", grid(case=["snips"], seed=[0, 1], run=ROWS), measure, {"fine-tuning": _table}
+    "fine-tuning", grid(case=["snips"], seed=SEEDS, run=ROWS), measure, {"fine-tuning": _table}
 )
 
 if __name__ == "__main__":

@@ -71,14 +71,8 @@ PAPERS = {
             "topic-distillation": "Distillation with fedkd's loss",
             "paper-loss": "Distillation with the paper's loss",
             "uniform-labels": "Flat soft labels, without teachers",
-            "uniform/shorter": "The same, stopped after 300 of 1,000 steps",
             "undistilled": "The public titles alone",
             "topic-clusters": "Federated clustering",
-        },
-        {
-            "topics.student.epochs": 50,
-            "algorithm": [{"name": "topic-distillation"}],
-            "method": [method("topics", "uniform/shorter", control="uniform")],
         },
     ),
 }

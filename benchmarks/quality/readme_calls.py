@@ -47,20 +47,21 @@ ORDINAL_METHODS = {
 MINILM = {"model": "encoder", "name": "sentence-transformers/all-MiniLM-L6-v2"}
 
 
-def _read(case: str, seed: int) -> pd.DataFrame:
+def read(case: str, seed: int) -> pd.DataFrame:
+    """Return a random sample of a dataset's distinct training rows."""
     rows = pd.read_csv(data_dir() / case / "train.csv").drop_duplicates()
     if "text" in rows:
         rows = rows[["text", "label"]].dropna().drop_duplicates("text")
     return rows.sample(frac=1, random_state=seed).head(MAX_ROWS)
 
 
-def _quarters(rows: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
+def quarters(rows: pd.DataFrame) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame]:
     """Return the test set, the public samples without their labels, and the private rows."""
     size = len(rows) // 4
     return rows[:size], rows[size : 2 * size].drop(columns="label"), rows[2 * size :]
 
 
-def _skew(labels: pd.Series, count: int, alpha: float, rng: np.random.Generator) -> Any:
+def skew(labels: pd.Series, count: int, alpha: float, rng: np.random.Generator) -> Any:
     """Give each row one of ``count`` sites, by Dirichlet shares of its class."""
     owners = np.zeros(len(labels), int)
     while np.bincount(owners, minlength=count).min() < len(labels) / (6 * count):
@@ -82,11 +83,11 @@ def _with_tests(parts: Sequence[pd.DataFrame], test: pd.DataFrame) -> list[dict[
 
 def _noisy_rounds(case: str, run: str, seed: int, folder: str) -> Record:
     """Return the accuracy after each of ten rounds at five skewed sites, and the last log loss."""
-    rows = _read(case, seed)
-    test, public, private = _quarters(rows)
+    rows = read(case, seed)
+    test, public, private = quarters(rows)
     rng = np.random.default_rng(seed)
     is_clean = case.startswith("tables/")
-    owners = _skew(private["label"], 5, 0.1 if is_clean else 0.3, rng)
+    owners = skew(private["label"], 5, 0.1 if is_clean else 0.3, rng)
     is_redrawn = rng.random(len(private)) < (0 if is_clean else NOISE)
     private = private.assign(
         label=private["label"].mask(is_redrawn, rng.choice(private["label"], len(private)))
@@ -112,9 +113,9 @@ def _noisy_rounds(case: str, run: str, seed: int, folder: str) -> Record:
 
 def _topics(case: str, seed: int, folder: str) -> Record:
     """Return the scores of 20 topics from four skewed sites, and those of the baselines."""
-    rows = _read(case, seed)
+    rows = read(case, seed)
     public, private = rows[:NUM_PUBLIC_DOCUMENTS], rows[NUM_PUBLIC_DOCUMENTS:]
-    owners = _skew(private["label"], 4, 0.3, np.random.default_rng(seed))
+    owners = skew(private["label"], 4, 0.3, np.random.default_rng(seed))
     sites = [private[owners == site] for site in range(4)]
     result = _fit(sites, seed, folder, public=public[["text"]], share="probabilities", topics=20)
     return {"scores": result.metrics[["accuracy", "diversity", "npmi"]].round(4).to_dict("index")}
@@ -122,9 +123,9 @@ def _topics(case: str, seed: int, folder: str) -> Record:
 
 def _lelp(case: str, seed: int, folder: str) -> Record:
     """Return the scores of LELP and kd at three sites. The class is the parity of an intent."""
-    rows = _read(case, seed)
+    rows = read(case, seed)
     is_odd = pd.factorize(rows["label"], sort=True)[0] % 2
-    test, public, private = _quarters(rows.assign(label=np.where(is_odd, "odd", "even")))
+    test, public, private = quarters(rows.assign(label=np.where(is_odd, "odd", "even")))
     result = _fit(
         _with_tests([private[site::3] for site in range(3)], test),
         seed,
@@ -140,8 +141,8 @@ def _lelp(case: str, seed: int, folder: str) -> Record:
 
 def _ordinal(case: str, seed: int, folder: str) -> Record:
     """Return each method's scores on ratings at three sites."""
-    rows = _read(case, seed)
-    test, public, private = _quarters(rows.assign(label=np.array(STARS[case])[rows["label"]]))
+    rows = read(case, seed)
+    test, public, private = quarters(rows.assign(label=np.array(STARS[case])[rows["label"]]))
     test, private = (part.rename(columns={"label": "stars"}) for part in (test, private))
     methods = [
         method | {"display_name": f"row-{i}"} for i, method in enumerate(ORDINAL_METHODS.values())

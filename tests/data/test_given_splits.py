@@ -12,6 +12,8 @@ from fedkd.columns.splits import parse_splits
 from fedkd.data.config import DataConfig, LabelsConfig
 from fedkd.data.samples import Samples
 from fedkd.data.split.corpus import load_corpus
+from fedkd.data.split.given import drop_tested
+from fedkd.data.types.text import Texts
 from fedkd.errors import DataError
 from fedkd.topics.config import TopicsConfig
 from fedkd.topics.data import corpus as topic_corpus
@@ -140,3 +142,11 @@ def test_column_gives_the_splits_of_documents():
     corpus = topic_corpus.load_corpus("rows.csv", DataConfig(source="rows.csv"), TopicsConfig())
     assert corpus.samples.text == marked("train") + marked("validation") + marked("test")
     assert corpus.is_test.tolist() == [False] * 50 + [True] * 10
+
+
+@pytest.mark.parametrize(("num_tested", "num_left"), [(0, 100), (60, 40), (95, 100), (100, 100)])
+def test_repeated_rows_are_dropped_unless_nearly_all_are_tested(num_tested, num_left):
+    rows = Samples.of(Texts([f"the ticket with number {n}" for n in range(120)]), [0, 1] * 60)
+    test = rows.select([*range(num_tested), *range(100, 120)])
+    train, notices = drop_tested(rows.select(range(100)), test)
+    assert len(train) == num_left and len(notices) == (num_left < 100)

@@ -58,6 +58,17 @@ def test_leaks_differ_from_strong_predictors_and_ids(column, is_leak):
     assert columns(check_labels({"a": samples(column)})) == ({"x"} if is_leak else set())
 
 
+@pytest.mark.parametrize(
+    ("names", "agreement", "is_found"),
+    [(["Bad", "Good"], 0.85, True), (["Bad", "Good"], 0.5, False), (["no", "yes"], 0.85, False)],
+)
+def test_annotator_is_found_by_the_names_of_the_classes(names, agreement, is_found):
+    opinions = np.where(np.random.default_rng(1).random(SIZE) < agreement, LABEL, 1 - LABEL)
+    column = [names[opinion].lower() for opinion in opinions]
+    found = columns(check_labels({"a": samples(column)}, "label", names))
+    assert found == ({"x"} if is_found else set())
+
+
 def test_leak_is_found_across_small_sites_and_at_a_single_one():
     leaky = samples(LABEL + NOISE / 100)
     small = {str(start): leaky.select(range(start, SIZE, 20)) for start in range(20)}

@@ -19,7 +19,7 @@ def test_each_class_takes_its_own_weight_whatever_both_heads_add_to_all_classes(
     parent = job[OLD] + rng.normal(size=DIM + 1)
     parent[2] += 1
     pooled = pool_heads(job, parent, OLD, np.array([0.5, 0.5, 1.0]))
-    np.testing.assert_allclose(pooled, job + [[0], [0], [0], [1]], atol=1e-12)
+    np.testing.assert_allclose(pooled, job + np.array([[0], [0], [0], [1]]), atol=1e-12)
 
 
 @pytest.mark.parametrize("seed", range(3))

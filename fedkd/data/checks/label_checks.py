@@ -19,7 +19,9 @@ from fedkd.data.types.table import TableRows
 from fedkd.errors import Notice
 
 MAX_ERROR_RATIO = 0.04  # of the errors of a constant prediction
+MAX_RATER_RATIO = 0.7  # likewise, for a column whose values are the classes
 MIN_ERRORS = 20  # With fewer, an ordinary strong predictor can be perfect by chance.
+_ANSWERS = frozenset({"yes", "y", "true", "t", "1"})
 _NUM_PROBES = 2000  # rows, which rule out nearly all columns
 _MAX_PROBED_RATIO = 0.2  # far above the limit, so that an unlucky sample hides nothing
 
@@ -29,6 +31,12 @@ LEAK = Problem(
     "If it is unknown at prediction time, such as a copy of the label, a later record or a row "
     "number, remove it from the inputs, or the scores will be too good. If the task is that easy, "
     "there is nothing to fix.",
+)
+RATER = replace(
+    LEAK,
+    title="A column holds the label's classes",
+    remedy="If it is an annotator's or a model's opinion, which new rows lack, remove it from the "
+    "inputs, or the scores will be too good. If it is known in advance, there is nothing to fix.",
 )
 LABEL_SENTINEL = replace(
     SENTINEL,
@@ -73,6 +81,8 @@ def check_labels(
     pooled = concat_datasets(people.values())
     findings += _find_leaks(name, pooled, MAX_ERROR_RATIO)
     reported = {finding.column for finding in findings}
+    findings += (f for f in _find_raters(name, pooled, class_names) if f.column not in reported)
+    reported = {finding.column for finding in findings}
     for site, samples in people.items() if len(people) > 1 else ():
         leaks = _find_leaks(site, samples, MAX_ERROR_RATIO / 2)  # Each site is another chance.
         findings += (leak for leak in leaks if leak.column not in reported)
@@ -113,6 +123,24 @@ def _find_leaks(site: str, samples: Samples, max_ratio: float) -> Iterator[Findi
         if ratio <= max_ratio:
             evidence = f"it alone removes {1 - ratio:.1%} of the {errors} of a constant prediction"
             yield Finding(LEAK, site, len(samples), len(samples), name, evidence)
+
+
+def _find_raters(site: str, samples: Samples, class_names: Sequence[str]) -> Iterator[Finding]:
+    """Find the columns that name the label's classes, and mostly agree with it."""
+    assert isinstance(samples.inputs, TableRows)
+    classes = {name.casefold() for name in class_names}
+    num_errors = len(samples) - np.bincount(samples.label).max()
+    # Unrelated columns share the answers to yes-or-no questions.
+    if num_errors < MIN_ERRORS or classes & _ANSWERS:
+        return
+    for name, cells in samples.inputs.cells().items():
+        if not isinstance(cells, Cells) or len(cells.coded.values) > len(classes) + 1:
+            continue
+        if {str(value).casefold() for value in cells.coded.values if value} == classes:
+            ratio = _class_error_ratio(cells.coded.codes, samples.label)
+            if ratio <= MAX_RATER_RATIO:
+                evidence = f"it removes {1 - ratio:.0%} of the errors of a constant prediction"
+                yield Finding(RATER, site, len(samples), len(samples), name, evidence)
 
 
 def _class_error_ratio(values: AnyArray, label: AnyArray) -> float:

@@ -13,6 +13,8 @@ from fedkd.data.split.independent import describe_unscored, drop_leaked
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice
 
+MAX_UNTESTED = 0.1  # of a training set, up to which it counts as the test set itself
+
 
 def assign_rows(columns: Columns, origin: str) -> tuple[dict[str, Int64Array], list[Notice]]:
     """Return the indices of the rows in each split that a column names, and say what was found.
@@ -108,12 +110,13 @@ def find_copies(samples: Samples, others: Samples) -> BoolArray:
 def drop_tested(train: Samples, test: Samples) -> tuple[Samples, list[Notice]]:
     """Return the training samples that a given test set lacks, and any warning.
 
-    Someone who tests on the whole training set means to, so then all of its samples stay.
+    Someone who tests on nearly the whole training set means to, so then all of its samples stay.
     """
     is_tested = find_copies(train, test)
     count = int(is_tested.sum())
     # A row that could equal another by chance is no copy, but does not make the sets differ.
-    if not count or set(train.record_keys) <= set(test.record_keys):
+    own = set(train.record_keys)
+    if not count or len(own - set(test.record_keys)) <= MAX_UNTESTED * len(own):
         return train, []
     text = f"Left out {count:,} training samples that are also in the test set."
     notice = Notice(text, code="train_test_overlap", shareable=True, count=count)
