@@ -11,8 +11,12 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.datasets import load_digits
+from sklearn.ensemble import RandomForestClassifier
+from sklearn.linear_model import LogisticRegression
 
 import fedkd
+from fedkd.app.scenario.load import load_scenario
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.results.round_teachers import read_teachers
 from fedkd.results.seed_result import read_result
@@ -24,7 +28,7 @@ from tests.tiny_bert import write_tiny_bert
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
-TABLE_EXAMPLE, _ = python_blocks(README)  # tests/app/api/test_sharing.py runs the second.
+FIRST_EXAMPLE, _ = python_blocks(README)  # tests/app/api/test_sharing.py runs the second.
 (TRANSFORMER_EXAMPLE,) = python_blocks(page_text("text"))
 CHEAP = {"data.transfer.max_samples": 500, "run.baselines": False}
 
@@ -46,22 +50,33 @@ def tables_of(summary: str) -> str:
     return re.sub(r"\(.*?\)|[+-](?=0\.)", "", tables)
 
 
-def test_example_runs_as_pasted_and_prints_its_output(tmp_path, monkeypatch, capsys):
+def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    exec(FIRST_EXAMPLE, names := {})
+    result, unseen = names["result"], names["digits"][0::4]
+    assert result.student.score(unseen, unseen.target) > 0.88
+    summary = " ".join(str(result).split())
+    assert "Sent probabilities (" in summary and "5 of the student’s 10 classes" in summary
+    assert "differ too much" not in summary
+    assert load_scenario(Path("job/job.toml")).plan.algorithm.is_bounded
+
+
+def test_summary_is_the_one_that_the_manual_shows(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     output = re.search(r"^```text\n(.*?)^```", page_text("results"), re.S | re.M)[1]
-    names = {}
-    exec(TABLE_EXAMPLE, names)
-    printed = tables_of(capsys.readouterr().out)
+    rows = load_digits(as_frame=True).frame
+    teachers = [RandomForestClassifier(), LogisticRegression(), "mlp"] * 2
+    result = fedkd.fit([rows[start::6] for start in range(6)], label="target", teachers=teachers)
+    printed = tables_of(str(result))
     expected = tables_of(output)
     # Another CPU can change a few of a site's 60 predictions, but hardly the scores on all 360.
     assert_ends_with_table(printed, expected, tolerance=0.07)
     pooled = (re.sub(r"(?m)^site-.*\n", "", text) for text in (printed, expected))
     assert_ends_with_table(*pooled, tolerance=0.025)
-    gain, margin = re.search(r"(?m)^mean .* (\S+) ± (\S+)$", str(names["result"])).groups()
+    gain, margin = re.search(r"(?m)^mean .* (\S+) ± (\S+)$", str(result)).groups()
     assert float(gain) > float(margin)
-    rows = names["digits"]
-    assert names["result"].student.score(rows, rows.target) > 0.9
-    assert names["result"].client_models["site-0"].score(rows, rows.target) > 0.9
+    assert result.student.score(rows, rows.target) > 0.9
+    assert result.client_models["site-0"].score(rows, rows.target) > 0.9
 
 
 def test_transformer_example_serves_the_students_probabilities(tmp_path, monkeypatch):

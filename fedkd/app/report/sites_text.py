@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from statistics import fmean
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.site_summary import (
@@ -31,6 +32,7 @@ from fedkd.results.seed_result import SeedResult
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 SLOPE_TOLERANCE = 0.25
 MAX_TERMINAL_ROWS = 10
+MIN_FOREIGN_SHARE = 0.15  # of all samples, in the classes that an average site lacks
 _NAME_WIDTH = 24  # leaves the terminal table within 80 columns
 _NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
 
@@ -75,6 +77,20 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     text = f"On average{scope}, joining {change} a site’s {spec.noun} by {amount}{caveat}{losses}."
     notice = Notice(text, code="site_gain", gain=gain.mean, losing=losing, verdict=verdict)
     return (notice, *doubts)
+
+
+def describe_foreign_classes(result: SeedResult) -> str:
+    """Say that the verdict leaves out the other sites' classes, if those are common; or ""."""
+    counts = [own for client in result.clients.values() if (own := client.get("label_counts"))]
+    totals = list(map(sum, zip(*counts, strict=True)))
+    lacking = [[total for n, total in zip(own, totals, strict=True) if not n] for own in counts]
+    if not counts or fmean(map(sum, lacking)) < MIN_FOREIGN_SHARE * max(sum(totals), 1):
+        return ""
+    known = len(totals) - fmean(map(len, lacking))
+    return (
+        f"That is on each site’s own samples, which have {known:.0f} of the student’s "
+        f"{len(totals)} classes on average."
+    )
 
 
 def describe_folds(results: Sequence[SeedResult]) -> tuple[str, ...]:

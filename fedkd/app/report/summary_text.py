@@ -175,13 +175,14 @@ def describe_loss_to_alone(
     *,
     is_masked: bool = False,
     is_update: bool = False,
+    classes_differ: bool = False,
 ) -> tuple[str, ...]:
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
     Natural sites are compared on their own test data. Simulated clients are compared on all test
     data, where the student's margin of error decides what is clear. The run's other ``warnings``
-    can point to the cause, and ``is_masked`` tells whether it had secure aggregation, and
-    ``is_update`` whether it had a parent.
+    can point to the cause. ``is_masked`` tells whether it had secure aggregation, ``is_update``
+    whether it had a parent, and ``classes_differ`` whether the sites lack each other's classes.
     """
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()
@@ -197,6 +198,12 @@ def describe_loss_to_alone(
         remedy = (
             "It also serves its parent's data, which this test set may lack. Judge it by its "
             "comparison with the parent."
+        )
+    elif sites and classes_differ:
+        cause = "classes"
+        remedy = (
+            "Those choose only among a site's own classes. A site that will never meet the others "
+            "can use its personalized model, in `result.client_models`."
         )
     elif "trees_fit_better" in map(warning_code, warnings):
         cause = "model"
