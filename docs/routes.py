@@ -13,7 +13,7 @@ from fedkd.errors import ScenarioError
 
 PAGE = Path(__file__).with_name("concepts.md")
 MARKER = "<!-- `python -m docs` generates this table. -->\n\n"
-HEADER = ("Input", "Public data", "Server data", "DP", "Algorithm", "Mechanism", "Leaves a site")
+HEADER = ("Public data", "DP", "Input", "Algorithm", "Mechanism", "Leaves a site")
 RELEASES = {  # by their entries in `privacy.allow`
     "exact_statistics": "statistics",
     "noisy_statistics": "noisy statistics",
@@ -27,12 +27,12 @@ RELEASES = {  # by their entries in `privacy.allow`
 _ENCODER = {"model": "encoder", "name": "any/encoder"}
 _BACKBONE = {"model": "backbone", "name": "any/backbone"}
 INPUTS: dict[str, dict[str, Any]] = {
-    "Table": {"data.input_type": "table"},
-    "Text": {},
-    "Text, `encoder` student": {"student": _ENCODER},
-    "Text pair, `encoder`": {"data.input_type": "pair", "teacher": _ENCODER, "student": _ENCODER},
-    "Image": {"data.input_type": "image"},
-    "Image, `backbone`": {"data.input_type": "image", "teacher": _BACKBONE, "student": _BACKBONE},
+    "table": {"data.input_type": "table"},
+    "text": {},
+    "text (`encoder` student)": {"student": _ENCODER},
+    "text pair (`encoder`)": {"data.input_type": "pair", "teacher": _ENCODER, "student": _ENCODER},
+    "image": {"data.input_type": "image"},
+    "image (`backbone`)": {"data.input_type": "image", "teacher": _BACKBONE, "student": _BACKBONE},
 }
 # Planning reads no files, so these need not exist.
 _COMMON = {"data.source": "private.csv", "clients.count": 5}
@@ -54,13 +54,16 @@ def render() -> str:
 
 
 def _rows() -> Iterator[tuple[str, ...]]:
-    """Yield the cells of each row. Where the server's data change nothing, two rows become one."""
-    for kind, public, dp in product(INPUTS, _PUBLIC, _DP):
-        routes = {server: _route(GRID[kind, public, server, dp]) for server in _SERVER}
-        if routes["no"] == routes["yes"]:
-            routes = {"either": routes["no"]}
-        for server, route in routes.items():
-            yield kind, public, server, dp, *route
+    """Yield the cells of each row. Inputs that take the same route share one."""
+    for public, dp in product(_PUBLIC, _DP):
+        inputs_by_route: dict[tuple[str, str, str], list[str]] = {}
+        for kind in INPUTS:
+            alone, with_server = (_route(GRID[kind, public, server, dp]) for server in _SERVER)
+            inputs_by_route.setdefault(alone, []).append(kind)
+            if with_server != alone:
+                inputs_by_route.setdefault(with_server, []).append(f"{kind} and server data")
+        for route, kinds in inputs_by_route.items():
+            yield public, dp, "any" if kinds == list(INPUTS) else ", ".join(kinds), *route
 
 
 def _route(settings: dict[str, Any]) -> tuple[str, str, str]:
