@@ -84,12 +84,14 @@ def describe_foreign_classes(result: SeedResult) -> str:
     counts = [own for client in result.clients.values() if (own := client.get("label_counts"))]
     totals = list(map(sum, zip(*counts, strict=True)))
     lacking = [[total for n, total in zip(own, totals, strict=True) if not n] for own in counts]
-    if not counts or fmean(map(sum, lacking)) < MIN_FOREIGN_SHARE * max(sum(totals), 1):
+    share = fmean(map(sum, lacking)) / max(sum(totals), 1) if counts else 0
+    if share < MIN_FOREIGN_SHARE:
         return ""
     known = len(totals) - fmean(map(len, lacking))
     return (
         f"That is on each site’s own samples, which have {known:.0f} of the student’s "
-        f"{len(totals)} classes on average."
+        f"{len(totals)} classes on average. A site has seen none of the others, which make up "
+        f"{share:.0%} of all samples."
     )
 
 

@@ -15,6 +15,7 @@ from fedkd.app.scenario.parent import parent_error, parent_students
 from fedkd.app.scenario.parent_settings import (
     GEOMETRY_KEYS,
     HAS_REAL_QUERIES,
+    MODEL_TABLES,
     read_parent_settings,
 )
 from fedkd.app.scenario.paths import Table, is_dataset_name, snapshot_root
@@ -88,6 +89,19 @@ def inherit_releases(values: Table, student: Path, roster: Collection[str] | Non
         entry = NOISY_STATISTICS if privacy.uses_dp else "exact_statistics"
         has_consent = DEFAULTS in (stated.get("allow") or ())
         _inherit_queries(data, source, widens=privacy.any_client_allows(entry) and not has_consent)
+    _inherit_models(values, settings)
+
+
+def _inherit_models(values: Table, settings: Table) -> None:
+    """Keep a pretrained student, and then its pretrained teachers, unless others are named."""
+    transfer = values["data"].get("transfer")
+    has_texts = isinstance(transfer, dict) and transfer.keys() & {"source", "from"}
+    for key in MODEL_TABLES:
+        stated, table = values.get(key) or {}, settings.get(key)
+        if not (table and isinstance(stated, dict)) or stated.keys() & {"model", "override"}:
+            return
+        if has_texts or table["model"] == "encoder":  # Generated texts cannot fine-tune a model.
+            values[key] = table | stated
 
 
 def inherit_inputs(values: Table, student: Path, snapshots: Path) -> None:

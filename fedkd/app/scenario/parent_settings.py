@@ -25,6 +25,8 @@ from fedkd.results.stored_settings import read_scenario_values
 HAS_REAL_QUERIES = "has_real_queries"
 GEOMETRY_KEYS = ("geometry", "values", "coordinates", "matrix", "encoder", "power", "normalize")
 _KEPT_KEYS = {"data": ("group_column",), "labels": (*GEOMETRY_KEYS, "drafted", "rename")}
+MODEL_TABLES = ("student", "teacher")
+_PRETRAINED_KEYS = ("model", "name", "max_length", "hidden_size", "lora_rank")
 
 
 def read_parent_settings(student: Path) -> Table:
@@ -51,6 +53,10 @@ def write_parent_settings(run: RunDirectory, student: Path) -> Table:
     labels = settings["labels"]
     masked = PathMask().apply({"labels": labels})["labels"]
     settings["labels"] = {key: value for key, value in labels.items() if masked[key] == value}
+    models = {key: settings[key] for key in MODEL_TABLES if key in settings}
+    for key, table in PathMask().apply(models).items():
+        if table != models[key]:
+            del settings[key]
     write_json(student / SETTINGS_FILE, settings)
     return settings
 
@@ -61,6 +67,10 @@ def _select(values: Table) -> Table:
         name: {key: value for key, value in values.get(name, {}).items() if key in keys}
         for name, keys in _KEPT_KEYS.items()
     }
+    for name in MODEL_TABLES:
+        table = values.get(name, {})
+        if table.get("model") in ("encoder", "transformer") and table.get("name"):
+            tables[name] = {key: table[key] for key in _PRETRAINED_KEYS if key in table}
     # Further statistics are releases that a run asks for, and no protection.
     privacy = {k: value for k, value in values.get("privacy", {}).items() if k != "statistics"}
     names = [{"name": str(table["name"])} for table in values.get("algorithm", ())]

@@ -22,7 +22,7 @@ from fedkd.results.parent_scores import ALL_SITES, EARLIER_SITES
 from fedkd.students.parent.student import Parent
 
 # A class is named as forgotten if it loses this much recall, and at least this many samples.
-MIN_LOSS = 0.15
+MIN_LOSS = 0.1
 MIN_LOST_SAMPLES = 5
 Records = list[dict[str, Any]]
 

@@ -199,6 +199,9 @@ def test_encoders_keep_a_class_that_the_new_sites_lack(tmp_path, is_combined):
         models = {"student": {"model": "bow", "encoder": name}}
     parent = fit(texts("bc", 600), tmp_path, **models)
     child = fit(texts("ab", 600, 1), tmp_path, parent=parent, **models)
+    if not is_combined:  # The parent could not read the queries of a bag of words.
+        unnamed = fit(texts("ab", 600, 1), tmp_path, parent=parent, algorithm=None)
+        assert unnamed.student.model.encoder.name == child.student.model.encoder.name
     test = texts("c", 100, 9)
     assert recalls(child.student, test)["c"] > recalls(parent.student, test)["c"] - 0.3 > 0.3
 
