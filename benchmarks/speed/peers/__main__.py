@@ -4,7 +4,7 @@ Each job is a new process without cached results. The peers get the learning rat
 rounds that reach the target soonest, and their fastest number of workers. Those choices see the
 test set and are not timed, which favors them.
 
-pfl pins an old dp-accounting, so run ``pip install --no-deps pfl prv-accountant``.
+pfl pins an old dp-accounting and Python, so install it with ``PFL_INSTALL``.
 """
 
 import argparse
@@ -39,6 +39,7 @@ from fedkd.results.seed_result import read_result
 
 JOBS = {"GUSTO": "gusto", "Amazon": "amazon/bow"}
 PEERS = {"Flower": "in_flower", "pfl-research": "pfl_workers"}
+PFL_INSTALL = "pip install --no-deps --ignore-requires-python pfl prv-accountant"
 LEARNING_RATES = (0.3, 1.0, 0.1, 3.0, 0.03)
 MAX_ROUNDS = 50
 NUM_REPEATS = 3
@@ -166,7 +167,7 @@ def main() -> None:
     if options.repeats < 1:
         parser.error("--repeats must be at least 1.")
     if find_spec("pfl") is None:
-        parser.error("pfl-research is missing. Run `pip install --no-deps pfl prv-accountant`.")
+        parser.error(f"pfl-research is missing. Run `{PFL_INSTALL}`.")
     data_dir()
     compile_sources(ROOT)
     (ROOT / "runs").mkdir(exist_ok=True)

@@ -1,5 +1,7 @@
 """FedAvg in pfl-research, as one worker. :mod:`.pfl_workers` starts them."""
 
+import asyncio
+
 import torch
 from pfl.aggregate.simulate import SimulatedBackend
 from pfl.aggregate.weighting import WeightByDatapoints
@@ -25,6 +27,7 @@ def train(folder: str, learning_rate: float, num_rounds: int) -> float:
     local = NNTrainHyperParams(
         local_num_epochs=1, local_learning_rate=learning_rate, local_batch_size=model.batch_size
     )
+    asyncio.set_event_loop(asyncio.new_event_loop())  # pfl expects one.
     FederatedAveraging().run(
         schedule,
         SimulatedBackend(clients, None, postprocessors=[WeightByDatapoints()]),
