@@ -53,7 +53,8 @@ def run_script(script: str, adapt: Callable[[list[str]], list[str]] = list) -> d
                 ["bash", "-euc", _PRELUDE + script],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env=os.environ | {"FEDKD_OUTPUT": f"{folder}/output"},
+                # A service that another test ran in this process has set PYTHONSAFEPATH.
+                env=os.environ | {"FEDKD_OUTPUT": f"{folder}/output", "PYTHONSAFEPATH": ""},
                 text=True,
             ) as shell,
         ):

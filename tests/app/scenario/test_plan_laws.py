@@ -35,8 +35,8 @@ from fedkd.models.spec import BaseModelSpec, teacher_tables
 from fedkd.topics.method import TopicMethod
 from tests.errors import raises
 
-TABLE = GRID["Table", "no", "no", "no"]
-TEXTS = GRID["Text", "yes", "no", "no"]
+TABLE = GRID["table", "no", "no", "no"]
+TEXTS = GRID["text", "yes", "no", "no"]
 FINE_TUNED = {"model": "transformer", "name": "any/bert"}
 # Each of these makes a choice, or derives a default, that the grid does not.
 OTHERS = {
@@ -237,9 +237,9 @@ def test_setting_configures_the_default_algorithm_or_is_refused(stride):
 @pytest.mark.parametrize(
     ("name", "key", "suggested"),
     [
-        ("Text yes no yes", "algorithm.rounds", ["consensus"]),
-        ("Text yes no no", "algorithm.digest_epochs", ["consensus"]),
-        ("Table no no yes", "algorithm.digest_epochs", []),  # It would need public data.
+        ("text yes no yes", "algorithm.rounds", ["consensus"]),
+        ("text yes no no", "algorithm.digest_epochs", ["consensus"]),
+        ("table no no yes", "algorithm.digest_epochs", []),  # It would need public data.
     ],
 )
 def test_refused_setting_names_an_algorithm_that_runs_with_it(name, key, suggested):
@@ -318,11 +318,11 @@ def test_renamed_copy_gets_the_plan_of_the_built_in_algorithm(original, stride, 
 
 
 def test_written_values_of_automatic_keys_keep_their_meaning():
-    lending = "Text, `encoder` student yes no yes"
+    lending = "text (`encoder` student) yes no yes"
     assert resolve(lending).plan.teacher.model == "encoder"
     assert resolve(lending, {"teacher.model": "bow"}).plan.teacher.model == "bow"
     assert resolve("job").plan.clients.evaluate_student
     assert not resolve("job", {"clients.evaluate_student": False}).plan.clients.evaluate_student
     assert resolve("schema", {"aggregation.instance_weights": "open-set"}).plan.instance_weights
-    assert resolve("Text yes yes no", {"server.warm_start": True}).plan.algorithm.name == "one-shot"
+    assert resolve("text yes yes no", {"server.warm_start": True}).plan.algorithm.name == "one-shot"
     assert resolve("pretrained", {"algorithm.rounds": 5}).plan.algorithm.rounds == 5
