@@ -34,6 +34,7 @@ from fedkd.federation.privacy.allow_list import (
 from fedkd.federation.privacy.config import PrivacyConfig, PrivacyPolicy, get_mechanism
 
 INPUT_KEYS = ("text_column", "input_type", "input_columns")
+_NAMING_KEYS = ("model", "name", "function", "estimator", "override")  # of a model's table
 _NO_DP = ("none", {"name": "none"})  # as the `mechanism`
 _DP_KEYS = ("epsilon", "delta", "unit", "max_unmasked_epsilon", "spare_clients")
 
@@ -98,7 +99,7 @@ def _inherit_models(values: Table, settings: Table) -> None:
     has_texts = isinstance(transfer, dict) and transfer.keys() & {"source", "from"}
     for key in MODEL_TABLES:
         stated, table = values.get(key) or {}, settings.get(key)
-        if not (table and isinstance(stated, dict)) or stated.keys() & {"model", "override"}:
+        if not (table and isinstance(stated, dict)) or stated.keys() & _NAMING_KEYS:
             return
         if has_texts or table["model"] == "encoder":  # Generated texts cannot fine-tune a model.
             values[key] = table | stated
