@@ -180,9 +180,14 @@ def describe_loss_to_alone(
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
     Natural sites are compared on their own test data. Simulated clients are compared on all test
-    data, where the student's margin of error decides what is clear. The run's other ``warnings``
-    can point to the cause. ``is_masked`` tells whether it had secure aggregation, ``is_update``
-    whether it had a parent, and ``classes_differ`` whether the sites lack each other's classes.
+    data, where the student's margin of error decides what is clear.
+
+    Args:
+        summary: The run's metrics.
+        warnings: Its other warnings, which can point to the cause.
+        is_masked: Whether it had secure aggregation.
+        is_update: Whether it had a parent.
+        classes_differ: Whether the sites lack each other's classes.
     """
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()

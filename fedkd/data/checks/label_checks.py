@@ -81,8 +81,9 @@ def check_labels(
     pooled = concat_datasets(people.values())
     findings += _find_leaks(name, pooled, MAX_ERROR_RATIO)
     reported = {finding.column for finding in findings}
-    findings += (f for f in _find_raters(name, pooled, class_names) if f.column not in reported)
-    reported = {finding.column for finding in findings}
+    raters = [f for f in _find_raters(name, pooled, class_names) if f.column not in reported]
+    findings += raters
+    reported |= {finding.column for finding in raters}
     for site, samples in people.items() if len(people) > 1 else ():
         leaks = _find_leaks(site, samples, MAX_ERROR_RATIO / 2)  # Each site is another chance.
         findings += (leak for leak in leaks if leak.column not in reported)
@@ -103,11 +104,14 @@ def _columns(samples: Samples) -> dict[str, AnyArray]:
     return {name: c.coded.codes if isinstance(c, Cells) else c for name, c in cells.items()}
 
 
+def _is_nearly_constant(samples: Samples) -> bool:
+    return bool(len(samples) - np.bincount(samples.label).max() < MIN_ERRORS)
+
+
 def _find_leaks(site: str, samples: Samples, max_ratio: float) -> Iterator[Finding]:
     """Find the columns that alone leave almost none of the errors of a constant prediction."""
     columns = _columns(samples)
-    num_errors = len(samples) - np.bincount(samples.label).max()
-    if len(columns) < 2 or num_errors < MIN_ERRORS:  # A sole column is meant to give the label.
+    if len(columns) < 2 or _is_nearly_constant(samples):  # A sole column should give the label.
         return
     # Files are often sorted by label, which would also sort the rows that have equal values.
     shuffled = np.random.default_rng(0).permutation(len(samples))
@@ -129,9 +133,8 @@ def _find_raters(site: str, samples: Samples, class_names: Sequence[str]) -> Ite
     """Find the columns that name the label's classes, and mostly agree with it."""
     assert isinstance(samples.inputs, TableRows)
     classes = {name.casefold() for name in class_names}
-    num_errors = len(samples) - np.bincount(samples.label).max()
     # Unrelated columns share the answers to yes-or-no questions.
-    if num_errors < MIN_ERRORS or classes & _ANSWERS:
+    if _is_nearly_constant(samples) or classes & _ANSWERS:
         return
     for name, cells in samples.inputs.cells().items():
         if not isinstance(cells, Cells) or len(cells.coded.values) > len(classes) + 1:

@@ -114,9 +114,11 @@ def drop_tested(train: Samples, test: Samples) -> tuple[Samples, list[Notice]]:
     """
     is_tested = find_copies(train, test)
     count = int(is_tested.sum())
+    if not count:
+        return train, []
     # A row that could equal another by chance is no copy, but does not make the sets differ.
     own = set(train.record_keys)
-    if not count or len(own - set(test.record_keys)) <= MAX_UNTESTED * len(own):
+    if len(own - set(test.record_keys)) <= MAX_UNTESTED * len(own):
         return train, []
     text = f"Left out {count:,} training samples that are also in the test set."
     notice = Notice(text, code="train_test_overlap", shareable=True, count=count)

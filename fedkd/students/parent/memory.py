@@ -2,7 +2,7 @@
 
 The queries resemble only the new data. A student that learned on them alone would forget whatever
 those lack, such as a class or a site. So it also rehearses samples like the parent's, as in
-generative replay (Shin et al., 2017). A run chooses them once.
+generative replay (Shin et al., 2017).
 
 The server knows a new class only from noisy queries. A student would tell those from replayed
 samples by their noise, and then take real rows of that class for old ones. With new classes, the
