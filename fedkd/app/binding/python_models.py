@@ -1,6 +1,7 @@
 """Convert the models that are passed from Python to the settings of a scenario."""
 
 import hashlib
+import inspect
 import io
 import pickle
 import re
@@ -196,7 +197,8 @@ def bind_teachers(values: Table, session: Session, suffix: str = "") -> None:
         if isinstance(function, str) and function.startswith("__main__:"):
             function = getattr(sys.modules["__main__"], function.partition(":")[2], None)
         if callable(function):
-            name = re.sub(r"\W", "", f"{getattr(function, '__name__', 'teacher')}_{index}{suffix}")
+            named = type(function.__self__) if inspect.ismethod(function) else function
+            name = re.sub(r"\W", "", f"{getattr(named, '__name__', 'teacher')}_{index}{suffix}")
             session.functions[name] = function
             table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
 

@@ -20,7 +20,6 @@ from fedkd.app.report.leakage import (
 from fedkd.app.report.sections.teachers import describe_rows, describe_teacher_models
 from fedkd.app.report.sites_text import (
     describe_folds,
-    describe_foreign_classes,
     describe_miscalibration,
     format_sites,
     site_headline,
@@ -85,19 +84,14 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
     if not {"sites_need_personalization", "site_calibration"} & set(map(warning_code, others)):
         others += _describe_calibration(summary, results[0])
     is_update = results[0].folder.parent_student.is_dir()
-    foreign = describe_foreign_classes(results[0]) if verdict else ""
     losses = describe_loss_to_alone(
-        summary,
-        others,
-        is_masked=results[0].is_masked,
-        is_update=is_update,
-        classes_differ=bool(foreign),
+        summary, others, is_masked=results[0].is_masked, is_update=is_update
     )
     if summary.sites or local_baseline(summary):  # The result replaces its forecast.
         others = [text for text in others if warning_code(text) != "low_signal"]
     guarantee, *caveats = _describe_privacy(results, summary)
     fields = [
-        ("Verdict", f"{verdict} {foreign}" if foreign else verdict),
+        ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Update", results[0].comparison),
         ("Rows", _describe_seen_rows(results[0])),

@@ -3,8 +3,9 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from fedkd.metrics.intervals import NORMAL_QUANTILE, Interval
 from fedkd.metrics.scores import REGRESSION_METRICS
@@ -17,6 +18,7 @@ MODELS = {OWN: "Own model", STUDENT: "Student", PERSONALIZED: "Personalized"}
 LOWER_IS_BETTER = ("brier", *REGRESSION_METRICS)
 FALSE_ALARM_RATE = 0.05  # of calling any site miscalibrated
 CHANCE_AUROC = 0.5
+MAX_OWN_SHARE = 0.85  # of all samples in an average site's classes, if the sites' classes differ
 _GAIN_COLUMNS = {PERSONALIZED: "gain", STUDENT: "student_gain"}
 _TIE = 5e-5  # a gain that would be displayed as zero
 
@@ -73,6 +75,13 @@ class SiteRow:
         return auroc is not None and auroc.mean - (auroc.half_width or 0.0) <= CHANCE_AUROC
 
 
+class OwnClasses(NamedTuple):
+    """The number of classes at an average site, and their share of all sites' samples."""
+
+    number: float
+    share: float
+
+
 @dataclass(frozen=True)
 class SiteSummary:
     """The comparison on all sites.
@@ -85,6 +94,7 @@ class SiteSummary:
         class_names: The classes, in index order.
         small_sites: One row for the joint test set of the sites whose own gains are not estimable.
         num_small_sites: The number of sites for which that row stands.
+        own_classes: What an average site has, or None unless it lacks common classes.
     """
 
     rows: tuple[SiteRow, ...]
@@ -94,6 +104,7 @@ class SiteSummary:
     class_names: Sequence[str] = ()
     small_sites: SiteRow | None = None
     num_small_sites: int = 0
+    own_classes: OwnClasses | None = None
 
     @property
     def metric(self) -> str:
@@ -154,9 +165,14 @@ def significant_errors(errors: Mapping[str, CountError | None]) -> dict[str, Cou
 
 
 def summarize_sites(
-    seeds: Sequence[Mapping[str, Any]], class_names: Sequence[str]
+    seeds: Sequence[Mapping[str, Any]],
+    class_names: Sequence[str],
+    label_counts: Sequence[Sequence[int]] = (),
 ) -> SiteSummary | None:
-    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any."""
+    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any.
+
+    ``label_counts`` has each site's number of samples in each class, if those are known.
+    """
     seeds = [seed for seed in seeds if seed]
     if not seeds:
         return None
@@ -169,12 +185,22 @@ def summarize_sites(
     is_binary = len(class_names) == 2 and not is_continuous
     event = class_names[seeds[0]["positive"]] if is_binary else None
     summary = SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, class_names)
+    summary = replace(summary, own_classes=_own_classes(label_counts))
     joint = [seed["small_sites"] for seed in seeds if "small_sites" in seed]
     if not joint:
         return summary
     small = {name for seed in joint for name in seed["names"]}
     count = sum(row.name in small for row in rows if row.limitation)
     return replace(summary, small_sites=_site_row("small sites", joint), num_small_sites=count)
+
+
+def _own_classes(label_counts: Sequence[Sequence[int]]) -> OwnClasses | None:
+    totals = list(map(sum, zip(*label_counts, strict=True)))
+    if not sum(totals):
+        return None
+    known = [list(compress(totals, counts)) for counts in label_counts]
+    own = OwnClasses(fmean(map(len, known)), fmean(map(sum, known)) / sum(totals))
+    return own if own.share <= MAX_OWN_SHARE else None
 
 
 def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:

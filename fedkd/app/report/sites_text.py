@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from statistics import fmean
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.site_summary import (
@@ -32,7 +31,6 @@ from fedkd.results.seed_result import SeedResult
 SITE_SPECS = REGRESSION_SPECS | RISK_SPECS | {"accuracy": METRIC_SPECS["accuracy"]}
 SLOPE_TOLERANCE = 0.25
 MAX_TERMINAL_ROWS = 10
-MIN_FOREIGN_SHARE = 0.15  # of all samples, in the classes that an average site lacks
 _NAME_WIDTH = 24  # leaves the terminal table within 80 columns
 _NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
 
@@ -40,8 +38,8 @@ _NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
 def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     """Return the verdict on the shared student, followed by any reason to doubt it.
 
-    The verdict is one sentence. It has the mean gain over the sites' own models, and names each
-    site whose own model is clearly better.
+    The verdict has the mean gain over the sites' own models, and names each site whose own model is
+    clearly better. That gain leaves out the classes that a site lacks, so those come first.
     """
     gain = sites.mean.gain(STUDENT, sites.metric)
     losing = sites.names(STUDENT, "loses")
@@ -74,25 +72,19 @@ def site_headline(sites: SiteSummary) -> tuple[str, ...]:
     spec = SITE_SPECS[sites.metric]
     amount = format_interval(replace(gain, mean=abs(gain.mean)), spec.decimals)
     change = "worsens" if gain.mean < 0 else "improves"
-    text = f"On average{scope}, joining {change} a site’s {spec.noun} by {amount}{caveat}{losses}."
+    opening = where = ""
+    if own := sites.own_classes:
+        where = " on its own classes"
+        opening = (
+            f"The student has {len(sites.class_names)} classes. An average site has "
+            f"{own.number:.0f}, and the others make up {1 - own.share:.0%} of all samples. "
+        )
+    text = (
+        f"{opening}On average{scope}, joining {change} a site’s {spec.noun}{where} by "
+        f"{amount}{caveat}{losses}."
+    )
     notice = Notice(text, code="site_gain", gain=gain.mean, losing=losing, verdict=verdict)
     return (notice, *doubts)
-
-
-def describe_foreign_classes(result: SeedResult) -> str:
-    """Say that the verdict leaves out the other sites' classes, if those are common; or ""."""
-    counts = [own for client in result.clients.values() if (own := client.get("label_counts"))]
-    totals = list(map(sum, zip(*counts, strict=True)))
-    lacking = [[total for n, total in zip(own, totals, strict=True) if not n] for own in counts]
-    share = fmean(map(sum, lacking)) / max(sum(totals), 1) if counts else 0
-    if share < MIN_FOREIGN_SHARE:
-        return ""
-    known = len(totals) - fmean(map(len, lacking))
-    return (
-        f"That is on each site’s own samples, which have {known:.0f} of the student’s "
-        f"{len(totals)} classes on average. A site has seen none of the others, which make up "
-        f"{share:.0%} of all samples."
-    )
 
 
 def describe_folds(results: Sequence[SeedResult]) -> tuple[str, ...]:

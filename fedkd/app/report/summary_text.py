@@ -175,7 +175,6 @@ def describe_loss_to_alone(
     *,
     is_masked: bool = False,
     is_update: bool = False,
-    classes_differ: bool = False,
 ) -> tuple[str, ...]:
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
@@ -187,7 +186,6 @@ def describe_loss_to_alone(
         warnings: Its other warnings, which can point to the cause.
         is_masked: Whether it had secure aggregation.
         is_update: Whether it had a parent.
-        classes_differ: Whether the sites lack each other's classes.
     """
     if summary.has_topics or not summary.students or not _loses_to_alone(summary):
         return ()
@@ -204,7 +202,7 @@ def describe_loss_to_alone(
             "It also serves its parent's data, which this test set may lack. Judge it by its "
             "comparison with the parent."
         )
-    elif sites and classes_differ:
+    elif sites and sites.own_classes:
         cause = "classes"
         remedy = (
             "Those choose only among a site's own classes. A site that will never meet the others "

@@ -67,6 +67,13 @@ class BowNetwork(SparseEmbeddingBag):
         return logits
 
 
+class _Uninitialized(nn.Linear):
+    """A layer that is given its weights. Drawing them would import SymPy, which takes a second."""
+
+    def reset_parameters(self) -> None:
+        pass
+
+
 @dataclass(frozen=True)
 class BowClassifier:
     """A bag-of-words classifier. It always runs on the CPU, which is fast and deterministic."""
@@ -112,7 +119,7 @@ class BowClassifier:
         """Return ordinary linear layers that share this classifier's weights, for DP-SGD."""
         module = self.module
         columns, width = self.module.weight.shape
-        first = nn.Linear(columns, width, device="meta")
+        first = _Uninitialized(columns, width, device="meta")
         first.weight = nn.Parameter(module.weight.T)
         first.bias = nn.Parameter(module.bias)
 

@@ -68,6 +68,18 @@ def test_site_is_named_if_only_its_personalized_model_loses(tmp_path, confidence
     assert [notice.details["sites"] for notice in site_warnings([result])] == expected
 
 
+@pytest.mark.parametrize(("other", "expected"), [([0, 0, 30], (1.5, 0.5)), ([9, 9, 1], None)])
+def test_verdict_opens_with_the_common_classes_that_sites_lack(other, expected):
+    labels = np.arange(60) % 2
+    models = {"own": np.eye(3)[labels], "student": np.eye(3)[labels * 2]}
+    site = compare_on_site(models | {"personalized": models["own"]}, labels)
+    seed = {"clients": {"north": vars(site) | {"weight": 0.5}}}
+    sites = summarize_sites([seed], "abc", [[15, 15, 0], other])
+    (verdict,) = site_headline(sites)
+    assert sites.own_classes == expected and verdict.details["verdict"] == "loses"
+    assert verdict.startswith("The student has 3 classes." if expected else "On average")
+
+
 def test_sites_that_are_too_small_for_an_interval_are_judged_together(tmp_path, monkeypatch):
     def site(size, confidence):
         """Return outcomes with a Brier score of 0.25 alone, and the student's ``confidence``."""

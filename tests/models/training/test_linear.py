@@ -178,12 +178,12 @@ def test_student_trains_inside_the_callers_autocast():
 
 
 @pytest.mark.slow
-def test_small_models_train_without_importing_dynamo():
+def test_small_models_train_without_importing_dynamo_or_sympy():
     code = """
 import sys, numpy as np, fedkd
 texts, probs = ["great film", "awful film"] * 20, np.tile(np.eye(2), (20, 1))
 for student in ("bow", {"model": "bow", "hidden_size": 4}):
     fedkd.distill([probs], texts, student)
-assert "torch._dynamo" not in sys.modules
+assert not {"torch._dynamo", "sympy"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", code], check=True)
