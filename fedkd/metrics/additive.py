@@ -115,9 +115,9 @@ def _class_scores(classes: Float64Array) -> dict[str, float]:
     occurs = support > 0
     if not occurs.any():
         return {}
-    seen = support + predicted > 0
+    f1 = 2 * correct[occurs] / (support + predicted)[occurs]
     return {
-        "macro_f1": float(np.mean((2 * correct[seen] / (support + predicted)[seen]).clip(max=1))),
+        "macro_f1": float(np.mean(f1.clip(max=1))),
         "balanced_accuracy": float(np.mean((correct[occurs] / support[occurs]).clip(max=1))),
     }
 

@@ -60,7 +60,7 @@ class BayesianBootstrap:
         correct = (predicted == y_true).astype(np.float64)
         true_weight = self._sums(y_true)
         pred_weight = self._sums(predicted)
-        occurs = (true_weight + pred_weight).any(axis=1)
+        occurs = true_weight.any(axis=1)
         f1 = 2 * self._sums(y_true, correct)[occurs] / (true_weight + pred_weight)[occurs]
         confidence = probs.max(axis=1).astype(np.float64)
         bins = np.searchsorted(np.linspace(0, 1, NUM_BINS + 1)[1:-1], confidence, side="left")

@@ -208,7 +208,8 @@ def accuracy(y_true: Int64Array, y_pred: Int64Array) -> float:
 def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
     """Compute the mean over classes of F1 = 2 TP / (2 TP + FP + FN).
 
-    As in scikit-learn, the mean covers the classes that occur in ``y_true`` or ``y_pred``.
+    The mean covers the classes in ``y_true``. Scikit-learn's default adds a 0 for each other class
+    in ``y_pred``, which ranks a model lower for knowing classes that a test set lacks.
 
     Args:
         y_true: True labels, shape (num_samples,).
@@ -217,7 +218,7 @@ def macro_f1(y_true: Int64Array, y_pred: Int64Array) -> float:
     num_classes = int(max(y_true.max(), y_pred.max())) + 1
     true_positives = np.bincount(y_true[y_true == y_pred], minlength=num_classes)
     counts = np.bincount(y_true, minlength=num_classes) + np.bincount(y_pred, minlength=num_classes)
-    present = counts > 0
+    present = np.unique(y_true)
     return float(np.mean(2 * true_positives[present] / counts[present]))
 
 

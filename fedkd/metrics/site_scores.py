@@ -21,6 +21,9 @@ from fedkd.metrics.scores import REGRESSION_METRICS, accuracy, expected_values, 
 OWN = "own"
 STUDENT = "student"
 PERSONALIZED = "personalized"
+# The limitations of a site whose own model is no measure of its gain.
+KNOWS_TEST_SET = "teacher may know the test set"
+WRONG_ORDER = "wrong class order"
 MIN_EVENTS = 5  # samples outside the largest class
 MIN_TEST_SAMPLES = 20  # or groups
 CALIBRATED_RATIOS = (0.8, 1.25)  # of expected over observed counts

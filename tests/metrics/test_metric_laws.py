@@ -54,7 +54,7 @@ def test_accuracy_f1_and_nll_match_sklearn(case: Case) -> None:
     predicted = probs.argmax(axis=1)
     assert accuracy(y_true, predicted) == pytest.approx(accuracy_score(y_true, predicted))
     assert macro_f1(y_true, predicted) == pytest.approx(
-        f1_score(y_true, predicted, average="macro")
+        f1_score(y_true, predicted, labels=np.unique(y_true), average="macro")
     )
     assert negative_log_likelihood(probs, y_true) == pytest.approx(
         log_loss(y_true, probs, labels=range(probs.shape[1]))
@@ -80,7 +80,7 @@ def test_per_class_scores_match_sklearn(case: Case) -> None:
 def test_macro_f1_ignores_absent_classes() -> None:
     y_true, predicted = np.array([0, 0, 4]), np.array([0, 4, 4])
     assert macro_f1(y_true, predicted) == pytest.approx(2 / 3)
-    assert macro_f1(np.array([0, 0]), np.array([0, 3])) == pytest.approx(1 / 3)
+    assert macro_f1(np.array([0, 0]), np.array([0, 3])) == pytest.approx(2 / 3)
 
 
 def test_opposite_errors_cancel_in_semantic_distance_but_not_w1() -> None:

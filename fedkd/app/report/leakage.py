@@ -140,7 +140,9 @@ def describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
         if results[0].is_one_of_several and len(names) > 1:
             size += f" for {names[0]}"
         rows = f"for {join_words(names)}, " if len(groups) > 1 else ""
-        yield f"{rows}{contents} ({size}); each client’s name, size and model type"
+        ledger = results[0].experiment(names[0]).folder.records("ledger")
+        classes = ", classes" if any("classes" in (e.get("arrays") or ()) for e in ledger) else ""
+        yield f"{rows}{contents} ({size}); each client’s name, size{classes} and model type"
 
 
 def _describe_ancestors(result: SeedResult) -> list[str]:

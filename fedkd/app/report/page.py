@@ -276,6 +276,7 @@ def _per_class_tables(
                 f"{fmean(s[label]['support'] for s in seeds):,.0f}",
             )
             for label in seeds[0]
+            if any(s[label]["support"] for s in seeds)  # A recall of 0 would look like a failure.
         ]
     return tables
 

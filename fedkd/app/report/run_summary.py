@@ -186,7 +186,7 @@ def _rows(summary: Summary) -> dict[str, SummaryRow]:
     elif summary.primary_metric == "agreement":
         references = [MAJORITY_BASELINE]
         alone = None  # The teachers are what the student is scored against.
-    elif summary.sites:
+    elif summary.sites and not summary.sites.own_classes:
         alone = None  # The table of sites scores each one's own model where it would be used.
     rows = filter(None, (alone, *methods, *map(summary.row, references)))
     return {row.label: row for row in rows}

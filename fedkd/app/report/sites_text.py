@@ -17,7 +17,14 @@ from fedkd.app.report.terminal.table import format_table, print_notes, print_tab
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.run_lookup import seed_guarantee
-from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
+from fedkd.metrics.site_scores import (
+    KNOWS_TEST_SET,
+    OWN,
+    PERSONALIZED,
+    STUDENT,
+    WRONG_ORDER,
+    CountError,
+)
 from fedkd.results.formatting import (
     DASH,
     NOT_ESTIMABLE,
@@ -111,10 +118,12 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     if not results:
         return []
     class_names = results[0].class_names
-    sites = summarize_sites([result.sites for result in results], class_names)
+    sites = summarize_sites([r.sites for r in results], class_names, results[0].label_counts)
     errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
     losing = sites.names(STUDENT, "loses") if sites else []
     errors = {name: error for name, error in errors.items() if name not in losing}
+    if sites and sites.own_classes:  # A shared model gives other sites' classes some probability.
+        errors = {name: error for name, error in errors.items() if error["observed"]}
     notices = list(_describe_counts(errors, class_names, STUDENT, sites))
     if losing:
         text = (
@@ -146,7 +155,8 @@ def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
     winners: dict[str, list[str]] = {OWN: [], PERSONALIZED: []}
     for row in sites.rows:
         scores = {model: sign * s.mean for model in winners if (s := row.score(model, metric))}
-        if row.name in names and len(scores) == len(winners):
+        is_fair = row.limitation not in (KNOWS_TEST_SET, WRONG_ORDER)
+        if row.name in names and is_fair and len(scores) == len(winners):
             # Scores that are displayed as equal are a tie, which goes to the own model.
             decimals = SITE_SPECS[metric].decimals
             best, other = sorted(scores, key=lambda model: -round(scores[model], decimals))

@@ -281,7 +281,6 @@ def summarize_metrics(
             fell_back=tuple(name in result.experiment(name).fallbacks for result in results),
         )
 
-    counts = [own for client in results[0].clients.values() if (own := client.get("label_counts"))]
     return Summary(
         scenario=results[0].scenario,
         seeds=tuple(result.seed for result in results),
@@ -290,7 +289,9 @@ def summarize_metrics(
         primary_metric=table_metrics[0] if table_metrics else primary,
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
-        sites=summarize_sites([result.sites for result in results], results[0].class_names, counts),
+        sites=summarize_sites(
+            [result.sites for result in results], results[0].class_names, results[0].label_counts
+        ),
         unfair_teachers=frozenset(
             TEACHER_PREFIX + name
             for result in results

@@ -178,8 +178,8 @@ def describe_loss_to_alone(
 ) -> tuple[str, ...]:
     """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
 
-    Natural sites are compared on their own test data. Simulated clients are compared on all test
-    data, where the student's margin of error decides what is clear.
+    Natural sites are compared on their own test data. Simulated clients, and sites with different
+    classes, are compared on all test data, where the student's margin of error decides.
 
     Args:
         summary: The run's metrics.
@@ -202,12 +202,6 @@ def describe_loss_to_alone(
             "It also serves its parent's data, which this test set may lack. Judge it by its "
             "comparison with the parent."
         )
-    elif sites and sites.own_classes:
-        cause = "classes"
-        remedy = (
-            "Those choose only among a site's own classes. A site that will never meet the others "
-            "can use its personalized model, in `result.client_models`."
-        )
     elif "trees_fit_better" in map(warning_code, warnings):
         cause = "model"
         remedy = "Its type of model is the likeliest cause, so try boosted trees, as advised below."
@@ -228,7 +222,7 @@ def describe_loss_to_alone(
 
 
 def _loses_to_alone(summary: Summary) -> bool:
-    if summary.sites:
+    if summary.sites and not summary.sites.own_classes:
         return summary.sites.mean.verdict(STUDENT, summary.sites.metric) == "loses"
     alone = local_baseline(summary)
     # If one class is rare, all models have the same accuracy.

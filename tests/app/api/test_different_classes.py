@@ -97,7 +97,9 @@ def test_class_of_a_single_site_is_learned(arguments):
 @pytest.mark.slow
 @pytest.mark.parametrize("epsilon", [None, 8])
 def test_set_of_classes_is_in_the_ledger_and_never_sent_under_dp(epsilon):
-    (seed,) = fit(SITES, algorithm="one-shot", epsilon=epsilon).seeds
+    result = fit(SITES, algorithm="one-shot", epsilon=epsilon)
+    assert ("size, classes and model type" in " ".join(str(result).split())) == (epsilon is None)
+    (seed,) = result.seeds
     sent = [entry["arrays"] for entry in seed.records("ledger") if entry["arrays"]]
     assert {name for arrays in sent for name in arrays} == {
         "probs",
