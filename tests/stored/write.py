@@ -57,6 +57,7 @@ KEPT = {
     *("students/child", "students/exported", "students/encoder", "students/encoder-pairs-copy"),
     *("students/backbone", "students/topics-encoder", "students/topics", "students/transformer"),
     *("students/mlp", "students/forest", "students/binned", "students/personalized-intercept"),
+    *("students/words", "students/topic-network"),
     *("runs/wards", "runs/dp", "runs/child", "deployments/dp"),
 }
 
@@ -112,6 +113,7 @@ def write_inputs():
         return np.asarray(values).tolist()
 
     inputs = {kind: plain(values) for kind, values in samples(12, seed=9).items()}
+    inputs["texts"][0] = f"<p class='piano drum'>{inputs['texts'][0]}</p><br>"
     Path("inputs.json").write_text(json.dumps(inputs))
 
 
@@ -448,6 +450,7 @@ def write_updates():
     assert child.seeds[0].parent_test.is_file()
     options = {"student": BOW, "teachers": BOW, "share": "probabilities"}
     texts, public = [reviews(90, seed) for seed in range(2)], reviews(80, 2).review.tolist()
+    texts[1] = texts[1].query("label != 'music'")
     overrides = {"run.baselines": False, "name": "probabilities"}
     fedkd.fit(texts, public=public, **options, algorithm=ONE_ROUND, overrides=overrides)
     shutil.rmtree("runs/.cache", ignore_errors=True)
