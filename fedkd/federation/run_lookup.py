@@ -184,3 +184,27 @@ def has_seeded_noise(folder: RunDirectory) -> bool:
     return not folder.has_secret_noise and any(
         entry.get("epsilon_spent") for entry in folder.records("ledger")
     )
+
+
+def find_ledger_dirs(run: Path) -> list[Path]:
+    """Return ``run`` if it contains a ledger, or else the seed directories under it that do.
+
+    A scenario's directory stands for its last run, which may have spent budget without finishing.
+    """
+    if last := read_last_run(run):
+        run = last.folder
+    for seed in started_seeds(run):
+        seed.check_format()
+    if (run / "ledger.jsonl").is_file():
+        return [run, *(other.root for other in RunDirectory(run).other_experiments())]
+    depths = (f"{'*/' * depth}ledger.jsonl" for depth in range(1, 6))
+    folders = {file.parent for pattern in depths for file in run.glob(pattern)}
+    own = (folder for folder in folders if not RunDirectory(folder).is_fold)
+    return sorted(folder for folder in own if folder.parent.name != "clients") or [run]
+
+
+def is_nominal_ledger(folder: Path) -> bool:
+    """Return whether ``folder`` is a simulated run with seeded noise, or one of its clients."""
+    is_client = folder.resolve().parent.name == "clients"
+    run = RunDirectory(folder.resolve().parents[1] if is_client else folder)
+    return run.manifest.is_file() and has_seeded_noise(run)

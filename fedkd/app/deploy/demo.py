@@ -206,8 +206,8 @@ def run_demo(
             log(f"{folder.name} approves.")
         queue.wait(job.id, log)
     finally:
-        for folder in (*clients, server):
-            daemon.down(folder)
+        with ThreadPoolExecutor() as threads:
+            list(threads.map(daemon.down, (*clients, server)))
     return get_task(scenario).write_report(results)
 
 

@@ -28,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 MAX_LIFETIME_SECONDS = 3600.0
 MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
+# The modules with the functions of `ForkedCall`, which each call would otherwise import.
+_CALLERS = {"clients": "fedkd.app.deploy.node", "server": "fedkd.app.deploy.scheduler"}
 _RAISED = 2  # Flower's error code.
 
 
@@ -38,7 +40,7 @@ def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
     multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # typed as Final
     context = multiprocessing.get_context("forkserver")
     modules = [__name__, app_module_name(f"{app}.app"), "fedkd.app.deploy.approval.decisions"]
-    context.set_forkserver_preload(["fedkd._utils.preload", *modules])
+    context.set_forkserver_preload(["fedkd._utils.preload", *modules, _CALLERS[app]])
     ensure_running()
     return context
 

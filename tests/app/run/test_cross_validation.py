@@ -16,12 +16,12 @@ from fedkd.app.prepare.folds import reason_to_cross_validate, split_fold
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.run import cross_validation, runner
-from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.runner import run_scenario
 from fedkd.calibration.selection import Selection
 from fedkd.callbacks import Callback
 from fedkd.data.samples import Samples
 from fedkd.errors import DataError, FedkdError
+from fedkd.federation.run_lookup import find_ledger_dirs
 from fedkd.results.seed_result import read_result
 from fedkd.students.student_trainer import ROUND_OUTPUTS_FILE
 from tests.cache.tiny import tiny, write_data

@@ -12,11 +12,11 @@ from fedkd.app.deploy.status import JobStatus
 from fedkd.app.deploy.submit import JobClient
 from fedkd.app.report.leakage import describe_leakage
 from fedkd.app.report.summary import summarize
-from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.bound import check_bound_choice
 from fedkd.app.scenario.published import describe_deviations
 from fedkd.errors import DeployError, ScenarioError
+from fedkd.federation.run_lookup import find_ledger_dirs
 from fedkd.methods.baselines import CrossEntropy
 from fedkd.results.seed_result import read_result
 from tests.end_to_end.small import PowerCutError, power_cut, run, small

@@ -19,11 +19,10 @@ from fedkd._utils.files import read_json, write_json
 from fedkd.app.cli.app import app, main
 from fedkd.app.run import runner
 from fedkd.app.run.job_export import export_job
-from fedkd.app.run.run_result import find_ledger_dirs
 from fedkd.app.scenario.load import load_scenario
 from fedkd.errors import DataError, EngineError, FedkdError
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.federation.run_lookup import LAST_RUN_FILE, completed_seeds
+from fedkd.federation.run_lookup import LAST_RUN_FILE, completed_seeds, find_ledger_dirs
 from tests.app.run.project import NAME, TEXTS, predict, run, write_project
 from tests.errors import raises
 
