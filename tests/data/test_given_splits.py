@@ -103,6 +103,15 @@ def test_given_test_set_shares_no_row_with_training(uses_dp, train, test):
     assert corpus.splits["test"].text == tuple(ROWS.text[test:])
 
 
+@pytest.mark.parametrize("uses_dp", [False, True])
+def test_given_test_set_keeps_its_near_copies_so_that_dp_is_scored_on_the_same_rows(uses_dp):
+    long = "why was my card declined when i tried to pay for the train ticket this morning"
+    rows = ROWS.assign(text=[long, *ROWS.text[1:-1], f"{long} again"])
+    rows[40:].to_csv("test.csv", index=False)
+    corpus = load(rows[:40], uses_dp=uses_dp, source={"train": "rows.csv", "test": "test.csv"})
+    assert corpus.splits["test"].text == tuple(rows.text[40:])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("inputs", ["text", "x"])
 def test_fit_keeps_the_marked_rows_of_frames_for_testing(inputs):

@@ -36,16 +36,20 @@ def draw_positions(samples: Samples, seed: int, purpose: str) -> Float64Array:
 
 
 def drop_leaked(train: Sequence[Samples], test: Sequence[Samples]) -> list[Samples]:
-    """Return the ``test`` sets without the copies and near copies of any training sample.
-
-    If that would leave nothing to score, they stay whole, and the overlap gets its own warning.
-    """
+    """Return the ``test`` sets without the copies and near copies of any training sample."""
     parts = [*train, *test]
     if any(part.group for part in parts):
         return list(test)
     copies = group_copies(parts, list(chain.from_iterable(part.record_keys for part in parts)))
     num_train = sum(map(len, train))
-    is_new: BoolArray = ~np.isin(copies[num_train:], copies[:num_train])
+    return select_new(test, ~np.isin(copies[num_train:], copies[:num_train]))
+
+
+def select_new(test: Sequence[Samples], is_new: BoolArray) -> list[Samples]:
+    """Keep the samples of the ``test`` sets that one mask over all of them marks.
+
+    If that would leave nothing to score, they stay whole, and the overlap gets its own warning.
+    """
     if is_new.all() or not is_new.any():
         return list(test)
     masks = np.split(is_new, np.cumsum([len(part) for part in test[:-1]], dtype=int))
@@ -53,7 +57,7 @@ def drop_leaked(train: Sequence[Samples], test: Sequence[Samples]) -> list[Sampl
 
 
 def describe_unscored(count: int, num_scored: int) -> list[Notice]:
-    """Say that :func:`drop_leaked` has dropped ``count`` test samples, and kept ``num_scored``."""
+    """Say that :func:`select_new` has dropped ``count`` test samples, and kept ``num_scored``."""
     text = f"The scores omit {count:,} test samples whose copy or near copy is trained on."
     if count > num_scored:
         text += f" They rest on the other {num_scored:,}. Name each text's origin in "
