@@ -1,8 +1,8 @@
-"""Let the workers' fork server import PyTorch while the caller of a plain ``fit`` does the same.
+"""Let the workers' fork server import PyTorch while the caller of a run does the same.
 
 Planning a run needs those imports, so a server that waited for the plan would be ready seconds
-later, which is a tenth of a small job. It only starts early if the arguments leave no doubt about
-the plan: tables, default models and this machine's cores.
+later, which is a tenth of a small job. For ``fit``, it only starts early if the arguments leave no
+doubt about the plan: tables, default models and this machine's cores.
 """
 
 import multiprocessing
@@ -13,8 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from fedkd._utils.resource_limits import granted_cores, thread_limit
-from fedkd.app.engines.local_cores import requested_jobs
+from fedkd.app.engines.local_cores import plan_lanes, requested_jobs
+from fedkd.app.engines.machine import detect_resources
 from fedkd.app.engines.workers import fork_server
+from fedkd.app.scenario.config import AnyScenario
+from fedkd.federation.run_directory import RunDirectory
 
 _MODEL_ARGUMENTS = ("student", "teachers", "training_step", "topics", "parent")
 _HARMLESS_OVERRIDES = {"name", "seeds", "metrics", "run.output_dir", "run.baselines"}
@@ -26,8 +29,21 @@ def start_workers_early(arguments: Mapping[str, Any]) -> None:
         return
     n_jobs = requested_jobs(arguments["n_jobs"])
     if n_jobs in (None, -1) and granted_cores() > 1 and thread_limit() != 1:
-        with suppress(OSError):  # The run tries again, and says why it has no workers.
-            fork_server()
+        _start()
+
+
+def start_workers_for(scenario: AnyScenario) -> None:
+    """Start the fork server if PyTorch is yet to be imported and a scenario will use workers."""
+    if "torch" in sys.modules or scenario.run.backend != "inline":
+        return
+    is_done = all(RunDirectory(scenario.folder(seed)).done for seed in scenario.seeds)
+    if not is_done and plan_lanes(scenario, detect_resources()).count > 1:
+        _start()
+
+
+def _start() -> None:
+    with suppress(OSError):  # The run tries again, and says why it has no workers.
+        fork_server()
 
 
 def _is_plain(arguments: Mapping[str, Any]) -> bool:

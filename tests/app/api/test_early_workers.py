@@ -11,7 +11,9 @@ import numpy as np
 import pandas as pd
 import pytest
 
+import fedkd
 from fedkd.app.api import early_workers, entry
+from fedkd.app.engines.machine import MachineResources
 
 TABLE = pd.DataFrame({"x": [1, 2], "label": ["a", "b"]})
 
@@ -41,6 +43,28 @@ def test_only_a_plain_fit_starts_the_server(arguments, variables, expected, monk
     call = inspect.signature(entry.fit).bind(**{"sites": [TABLE, TABLE]} | arguments)
     call.apply_defaults()
     early_workers.start_workers_early(call.arguments)
+    assert server.called == expected
+
+
+@pytest.mark.parametrize(
+    ("overrides", "is_done", "expected"),
+    [
+        ({}, False, True),
+        ({}, True, False),
+        ({"run.n_jobs": 1}, False, False),
+        ({"run.backend": "ray"}, False, False),
+    ],
+)
+def test_only_a_scenario_with_work_for_several_cores_starts_the_server(
+    overrides, is_done, expected, monkeypatch
+):
+    scenario = fedkd.load_scenario("no-public-data", overrides)
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(early_workers, "sys", SimpleNamespace(modules={}))
+    monkeypatch.setattr(early_workers, "detect_resources", lambda: MachineResources(2, (), 64e9))
+    monkeypatch.setattr(early_workers.RunDirectory, "done", is_done)
+    monkeypatch.setattr(early_workers, "fork_server", server := Mock())
+    early_workers.start_workers_for(scenario)
     assert server.called == expected
 
 
