@@ -49,10 +49,10 @@ def test_only_a_plain_fit_starts_the_server(arguments, variables, expected, monk
 @pytest.mark.parametrize(
     ("overrides", "is_done", "expected"),
     [
-        ({}, False, True),
-        ({}, True, False),
-        ({"run.n_jobs": 1}, False, False),
-        ({"run.backend": "ray"}, False, False),
+        ([], False, True),
+        ([], True, False),
+        (["run.n_jobs=1"], False, False),
+        (["run.backend=ray"], False, False),
     ],
 )
 def test_only_a_scenario_with_work_for_several_cores_starts_the_server(
