@@ -81,7 +81,7 @@ class ServerService:
     def run(self) -> None:
         """Serve until the process is terminated."""
         check_port_free(self.settings.bind, self.settings.port)
-        forkserver_context("server")
+        forkserver_context("server", prepare_job.__module__)
         logging.getLogger("flwr").setLevel(logging.WARNING)  # It logs every message.
         logging.getLogger("uvicorn.error").addFilter(_is_unexpected)
         server = self.http

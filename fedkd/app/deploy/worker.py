@@ -28,19 +28,20 @@ logger = logging.getLogger(__name__)
 
 MAX_LIFETIME_SECONDS = 3600.0
 MAX_MEMORY_GROWTH = 0.25  # Fraction of system memory, measured from the first reply.
-# The modules with the functions of `ForkedCall`, which each call would otherwise import.
-_CALLERS = {"clients": "fedkd.app.deploy.node", "server": "fedkd.app.deploy.scheduler"}
 _RAISED = 2  # Flower's error code.
 
 
-def forkserver_context(app: str) -> multiprocessing.context.ForkServerContext:
-    """Start a fork server that preloads ``app`` ("clients" or "server") and return its context."""
+def forkserver_context(app: str, *more: str) -> multiprocessing.context.ForkServerContext:
+    """Start a fork server that preloads ``app`` ("clients" or "server") and return its context.
+
+    ``more`` are modules that each :class:`ForkedCall` would otherwise import.
+    """
     os.environ["PYTHONSAFEPATH"] = "1"  # Never import from the working directory.
     # Abstract sockets are accessible to every user on the machine.
     multiprocessing.util.abstract_sockets_supported = False  # type: ignore[misc]  # typed as Final
     context = multiprocessing.get_context("forkserver")
     modules = [__name__, app_module_name(f"{app}.app"), "fedkd.app.deploy.approval.decisions"]
-    context.set_forkserver_preload(["fedkd._utils.preload", *modules, _CALLERS[app]])
+    context.set_forkserver_preload(["fedkd._utils.preload", *modules, *more])
     ensure_running()
     return context
 
