@@ -56,7 +56,8 @@ def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, mo
     result, unseen = names["result"], names["digits"][0::4]
     assert result.student.score(unseen, unseen.target) > 0.88
     summary = " ".join(str(result).split())
-    assert "Sent probabilities (" in summary and "5 of the student’s 10 classes" in summary
+    assert "Sent probabilities (" in summary
+    assert "The student has 10 classes. An average site has 5," in summary
     assert "differ too much" not in summary
     assert load_scenario(Path("job/job.toml")).plan.algorithm.is_bounded
 
