@@ -16,7 +16,7 @@ from benchmarks.speed.records import save_records
 from benchmarks.suite.cases import data_dir
 
 JOBS = {
-    "README": """
+    "Digits": """
 from sklearn.datasets import load_digits
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
