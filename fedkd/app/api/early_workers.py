@@ -10,24 +10,23 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from fedkd._utils.resource_limits import granted_cores, thread_limit
+from fedkd.app.api.fit_request import FitRequest
 from fedkd.app.engines.local_cores import plan_lanes, requested_jobs
 from fedkd.app.engines.machine import detect_resources
 from fedkd.app.engines.workers import fork_server
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.federation.run_directory import RunDirectory
 
-_MODEL_ARGUMENTS = ("student", "teachers", "training_step", "topics", "parent")
 _HARMLESS_OVERRIDES = {"name", "seeds", "metrics", "run.output_dir", "run.baselines"}
 
 
-def start_workers_early(arguments: Mapping[str, Any]) -> None:
+def start_workers_early(request: FitRequest) -> None:
     """Start the fork server if PyTorch is yet to be imported and ``fit`` will use workers."""
-    if "torch" in sys.modules or multiprocessing.parent_process() or not _is_plain(arguments):
+    if "torch" in sys.modules or multiprocessing.parent_process() or not _is_plain(request):
         return
-    n_jobs = requested_jobs(arguments["n_jobs"])
+    n_jobs = requested_jobs(request.n_jobs)
     if n_jobs in (None, -1) and granted_cores() > 1 and thread_limit() != 1:
         _start()
 
@@ -46,15 +45,16 @@ def _start() -> None:
         fork_server()
 
 
-def _is_plain(arguments: Mapping[str, Any]) -> bool:
+def _is_plain(request: FitRequest) -> bool:
     """Tell whether the arguments lead to small built-in models. They are not validated yet."""
-    overrides = arguments["overrides"] or {}
+    overrides = request.overrides or {}
+    models = (request.student, request.teachers, request.training_step, request.parent)
     return (
-        all(arguments[name] is None for name in _MODEL_ARGUMENTS)
-        and all(isinstance(arguments[name], str | None) for name in ("algorithm", "method"))
+        all(argument is None for argument in (*models, request.topics))
+        and all(isinstance(name, str | None) for name in (request.algorithm, request.method))
         and isinstance(overrides, Mapping)
         and overrides.keys() <= _HARMLESS_OVERRIDES
-        and _are_tables(arguments["sites"])
+        and _are_tables(request.sites)
     )
 
 

@@ -14,6 +14,7 @@ from fedkd._utils.garbage_collection import rare_collections
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import show_progress
 from fedkd._utils.session import open_session
+from fedkd.app.api.fit_request import FitRequest
 from fedkd.errors import Notice
 
 if TYPE_CHECKING:
@@ -133,13 +134,36 @@ def fit(
         >>> result.student.predict(new_patients)  # doctest: +SKIP
         >>> fit([north_texts, south_texts], topics=20).student.top_words(5)  # doctest: +SKIP
     """
-    arguments = dict(locals())
+    request = FitRequest(
+        sites=sites,
+        label=label,
+        public=public,
+        share=share,
+        parent=parent,
+        topics=topics,
+        student=student,
+        teachers=teachers,
+        training_step=training_step,
+        algorithm=algorithm,
+        method=method,
+        epsilon=epsilon,
+        schema=schema,
+        text=text,
+        group=group,
+        bins=bins,
+        cv=cv,
+        n_jobs=n_jobs,
+        overrides=overrides,
+        fresh=fresh,
+        callbacks=callbacks,
+        progress=progress,
+    )
     from fedkd.app.api.early_workers import start_workers_early
 
-    start_workers_early(arguments)
+    start_workers_early(request)
     from fedkd.app.api.fit import fit_sites
 
-    return fit_sites(**arguments)
+    return fit_sites(request)
 
 
 @rare_collections()

@@ -13,6 +13,7 @@ import pytest
 
 import fedkd
 from fedkd.app.api import early_workers, entry
+from fedkd.app.api.fit_request import FitRequest
 from fedkd.app.engines.machine import MachineResources
 
 TABLE = pd.DataFrame({"x": [1, 2], "label": ["a", "b"]})
@@ -42,7 +43,7 @@ def test_only_a_plain_fit_starts_the_server(arguments, variables, expected, monk
     monkeypatch.setattr(early_workers, "fork_server", server := Mock())
     call = inspect.signature(entry.fit).bind(**{"sites": [TABLE, TABLE]} | arguments)
     call.apply_defaults()
-    early_workers.start_workers_early(call.arguments)
+    early_workers.start_workers_early(FitRequest(**call.arguments))
     assert server.called == expected
 
 
