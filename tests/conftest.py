@@ -241,6 +241,27 @@ def blank_charts(monkeypatch):
 
 
 @pytest.fixture
+def announced(monkeypatch):
+    """Preview each run of ``fit`` and ``run``, and fail if its ledger has any other release."""
+    from fedkd.app.run import runner
+    from fedkd.app.run.task_type import make_plan
+    from tests.announcements import assert_announced
+
+    run_scenario = runner.run_scenario
+    plans = []
+
+    def preview_and_run(scenario, **options):
+        plans.append(make_plan(scenario))
+        results = run_scenario(scenario, **options)
+        assert_announced(plans[-1], results.seeds[0])
+        return results
+
+    monkeypatch.setattr(runner, "run_scenario", preview_and_run)
+    yield
+    assert plans
+
+
+@pytest.fixture
 def secret_noise(monkeypatch):
     """Let the secrets of simulated clients decide their noise, as they do outside of tests."""
     monkeypatch.setattr(seeded_secrets.NoiseKey, "with_secret", seeded_secrets.WITH_SECRET)

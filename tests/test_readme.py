@@ -50,6 +50,7 @@ def tables_of(summary: str) -> str:
     return re.sub(r"\(.*?\)|[+-](?=0\.)", "", tables)
 
 
+@pytest.mark.usefixtures("announced")
 def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     exec(FIRST_EXAMPLE, names := {})

@@ -33,6 +33,8 @@ from fedkd.federation.privacy.config import (
 )
 from fedkd.federation.protocol.fields import GENERATOR_FIELD
 from fedkd.federation.releases import STATISTICS
+from fedkd.federation.releases.predictions import Probabilities
+from fedkd.federation.releases.replies import Description
 from fedkd.federation.releases.steps import (
     ClippedSums,
     Delivery,
@@ -261,8 +263,18 @@ class Schedule:
         self._derived.append((key, schedule))
         return schedule
 
-    def describe(self, policy: PrivacyPolicy) -> Iterator[Notice]:
-        """Say how often each release can be asked for, and what it reveals under a policy."""
+    def describe(
+        self, policy: PrivacyPolicy, *, instance_weights: bool = False
+    ) -> Iterator[Notice]:
+        """List all that can leave a client, how often, and what it reveals.
+
+        ``fedkd check`` and an operator's review print this list, and have none of their own.
+
+        Args:
+            policy: The client's policy.
+            instance_weights: Whether the job asks for them. They travel with the predictions.
+        """
+        yield Notice(f"describe: {Description.reveals}", code="release", kind="describe")
         for name, first in self.kinds.items():
             steps = self.by_name[name].values()
             extent = f"up to {len(steps)} times" if len(steps) > 1 else "once"
@@ -273,6 +285,11 @@ class Schedule:
             if isinstance(first.release, Outputs) and first.release.processing != "none":
                 text += f"; {first.release.processing}"
             yield Notice(text, code="release", kind=name, count=len(steps))
+        has_teacher = any(isinstance(s.release, TeacherProbabilities) for s in self.kinds.values())
+        if has_teacher and instance_weights and policy.permits_instance_weights:
+            arrays = (Probabilities.specs[name].reveals for name in ("log_odds", "class_prior"))
+            text = f"instance_weights, with the teacher's probabilities: {' and '.join(arrays)}"
+            yield Notice(text, code="release", kind="instance_weights")
 
     def _problems(self, step: Step, facts: Facts) -> Iterator[str]:
         """Yield the mistakes in a step's declaration, as phrases that complete "The step ..."."""

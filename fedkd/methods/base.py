@@ -231,6 +231,10 @@ class Method(BaseConfig):
         """The setting ``shrinkage``, with the default filled in."""
         return bool(self.shrinkage)
 
+    def shrinks_in(self, space: LabelSpace) -> bool:
+        """Return whether it asks for shrinkage in a label space. A one-hot cost has no axes."""
+        return self.shrinks and space.geometry != "onehot"
+
     @property
     def smooth_part(self) -> Method | None:
         """A method with a smooth loss and about the same minimum, or None if none is needed.

@@ -2,7 +2,7 @@
 
 A row's name, such as ``cross-entropy/uniform``, has only the method's own settings. By default, the
 server also weights and corrects the teachers in other ways, which can matter more than the loss.
-``fedkd check`` calls these functions with what it expects, and a run with what it has applied.
+A run calls these functions with what it has applied.
 """
 
 from fedkd.aggregation.config import RobustRule

@@ -14,6 +14,7 @@ from fedkd.errors import ModelError, PolicyError, QuorumError, ReleaseError, Sce
 from fedkd.federation.privacy.config import RESERVED_NAMES
 from fedkd.federation.releases import STATISTICS
 from fedkd.federation.schedule import _RUNTIME_NAMES
+from tests.announcements import announced_steps
 from tests.errors import codes, events, raises, run_cli
 from tests.federation.toy import EXAMPLES, ONE, Add, gaussian_epsilon, toy, write_my_fd
 from tests.manual import page_text
@@ -256,10 +257,11 @@ def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
     assert np.load(arrays)["shares"].sum() == pytest.approx(1)
 
 
-@pytest.mark.parametrize(("name", "encoding"), [("add", "int64"), ("codistill-once", "float16")])
-def test_plan_describes_only_what_the_algorithm_sends(tmp_path, name, encoding):
+@pytest.mark.parametrize("name", ["add", "codistill-once"])
+def test_plan_describes_only_what_the_algorithm_sends(tmp_path, name):
     plan = fedkd.plan(toy(tmp_path, name))
-    assert encoding in dict(plan.releases)["sends"]
+    assert ("add" in announced_steps(plan)) == (name == "add")
+    assert not {"train", "predict_transfer"} & announced_steps(plan).keys()
     assert not re.search("knot|metrics", str(plan.data + plan.releases), re.IGNORECASE)
 
 

@@ -14,6 +14,7 @@ from fedkd.generators import Perturbation, TableKind, load_generator, schema_gen
 from fedkd.generators.tables.kind import SUM_SCALE
 from fedkd.models.training.anchored_teacher import label_weight
 from fedkd.results.seed_result import read_result
+from tests.announcements import announced_steps
 from tests.errors import raises
 from tests.generators.conftest import bounded
 
@@ -76,9 +77,10 @@ def test_check_says_if_no_statistics_would_be_requested(tmp_path, num_rows, is_s
     data = {"source": str(tmp_path / "rows.csv"), "label_column": "label", "input_type": "table"}
     values = {"name": "cohort", "data": data, "clients": {"count": 3}}
     values |= {"teacher": {"model": "mlp"}, "student": {"model": "mlp"}}
-    releases = make_plan(parse_scenario(values)).releases
-    found = [getattr(text, "code", "") for _, text in releases]
-    assert ("statistics_skipped" in found) == is_skipped == ("statistic" not in dict(releases))
+    plan = make_plan(parse_scenario(values))
+    found = [getattr(text, "code", "") for _, text in plan.releases]
+    assert ("statistics_skipped" in found) == is_skipped
+    assert ("table_statistics" in announced_steps(plan)) != is_skipped
 
 
 @pytest.mark.slow

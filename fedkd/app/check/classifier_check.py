@@ -9,7 +9,6 @@ import numpy as np
 
 from fedkd.aggregation.anchored_targets import MIN_CLIENTS_TO_CLIP
 from fedkd.algorithms.anchored import TEACHING
-from fedkd.app.check.student_targets import describe_students
 from fedkd.app.engines.placement import plan_placement
 from fedkd.app.prepare.classifier_data import ClassificationData, prepare, split_data
 from fedkd.app.prepare.forecast.client_policies import (
@@ -26,7 +25,6 @@ from fedkd.app.report.terminal.dry_run import (
     DryRun,
     PlanItem,
     PlannedClient,
-    describe_client_sampling,
     describe_labels,
 )
 from fedkd.app.scenario.config import Scenario
@@ -45,14 +43,9 @@ from fedkd.federation.privacy.description import (
     describe_guarantee,
     describe_secure_sums,
     describe_shared_noise,
-    describe_statistics,
     disclaimers,
 )
-from fedkd.federation.releases import EVALUATION
-from fedkd.federation.releases.steps import Predictions
-from fedkd.federation.schedule import Schedule
 from fedkd.federation.teacher_steps import PREDICT
-from fedkd.federation.trust import ships_with_fedkd
 from fedkd.methods import Method, parse_methods
 from fedkd.methods.knot import KNOT
 from fedkd.models import parse_model, parse_teachers
@@ -101,7 +94,6 @@ def dry_run(scenario: Scenario) -> DryRun:
     prepared, warnings = preflight(scenario, scenario.seeds)
     federation = prepared.federation
     resolved = prepared.policies
-    policies = list(resolved.policies.values()) or [PrivacyPolicy()]
     num_transfer = len(federation.transfer)
     num_original = num_transfer - federation.num_augmented
     rounds = scenario.plan.teacher_rounds
@@ -114,13 +106,6 @@ def dry_run(scenario: Scenario) -> DryRun:
     has_server_site = scenario.plan.has_server_site and (
         bool(forecast.schedule) or not has_teachers or not scenario.plan.has_client_data
     )
-    weighted = [
-        client.name
-        for client in (federation.clients if scenario.plan.instance_weights else ())
-        if len(client.train)
-        and is_independent
-        and resolved.policies.get(client.name, policies[0]).permits_instance_weights
-    ]
     indices = range(len(federation.clients))
     uploads = list(map(usage.upload_bytes, indices))
     clients = tuple(_plan_clients(scenario, federation, uploads))
@@ -158,19 +143,12 @@ def dry_run(scenario: Scenario) -> DryRun:
             *_describe_server(scenario.server, federation.server, is_site=has_server_site),
         ),
         releases=(
-            *_describe_instance_weights(len(weighted), len(clients)),
-            *describe_sampling(
-                scenario,
-                federation,
-                resolved.policies,
-                sends_students=forecast.schedule.sends_students,
-                asks_teachers=is_independent,
-            ),
-            *_describe_uploads(scenario, uploads, policies, forecast.schedule),
+            *describe_sampling(scenario, federation, resolved.policies),
+            *_describe_uploads(scenario, byte_counts),
+            *usage.describe_steps(),
             *usage.describe_downloads(),
             *forecast.describe(scenario),
             *usage.describe_round_models(),
-            *usage.describe_fine_tuning(),
             (
                 "limits",
                 describe_limits(
@@ -195,7 +173,7 @@ def dry_run(scenario: Scenario) -> DryRun:
             ),
             *_describe_adversaries(scenario, [client.name for client in federation.clients]),
         ),
-        students=tuple(describe_students(scenario, prepared, forecast, stand_in, len(weighted))),
+        students=tuple(_describe_students(scenario, prepared, forecast.source(stand_in))),
         warnings=warnings,
     )
 
@@ -306,19 +284,27 @@ def _label_skew_advice(
     if keys and len(federation.clients) >= 3 and not scenario.plan.instance_weights:
         yield Notice(
             f"{skew} The objective of {', '.join(keys)} follows the median teacher, which has not "
-            "seen the class (accuracy 0.20 instead of 0.68 on 77 intents). "
-            "Set `objective = 'mixture'`.",
+            "seen the class. Set `objective = 'mixture'`.",
             code="knot_label_skew",
         )
 
 
-def _describe_instance_weights(count: int, num_clients: int) -> Iterator[PlanItem]:
-    if count:
-        text = (
-            f"{count} of {num_clients} clients use open-set instance weights, which reveal their "
-            "class distribution and which transfer samples resemble their data"
-        )
-        yield "weights", Notice(text, code="instance_weights", count=count)
+def _describe_students(
+    scenario: Scenario, prepared: ClassificationData, stand_in: str
+) -> Iterator[PlanItem]:
+    """Name each student's source and settings. Only its run can tell which corrections apply."""
+    plan = scenario.plan
+    spaces = plan.pipeline(prepared.spaces, None).spaces
+    for method in parse_methods(plan.method):
+        settings = {
+            f"{method.weights} weighting": plan.has_teachers,
+            "calibration": method.calibration != "none",
+            "shrinkage": plan.has_teachers and method.shrinks_in(spaces[method.key]),
+        }
+        text = f"learns from {'the teachers' if plan.has_teachers else stand_in}"
+        if asked := [name for name, is_set in settings.items() if is_set]:
+            text += f"; its method asks for {', '.join(asked)}"
+        yield method.key, text
 
 
 def _describe_privacy(
@@ -357,55 +343,16 @@ def _plan_clients(
         )
 
 
-def _describe_uploads(
-    scenario: Scenario,
-    uploads: Sequence[Counter[str]],
-    policies: Sequence[PrivacyPolicy],
-    schedule: Schedule,
-) -> Iterator[PlanItem]:
-    """Describe the largest upload, given each client's bytes by step, and all statistics."""
-    byte_counts = max(uploads, key=Counter.total)
-    masked = scenario.plan.privacy.secure_aggregation
-    predicts = scenario.plan.has_teachers or any(
-        isinstance(step.release, Predictions) for step in schedule
-    )
-    encoding = str(scenario.release.encoding) if predicts else "int64"
-    encoding = "masked, 4 bytes per value" if masked else f"{encoding}, before compression"
-    titles = {PREDICT: "the teacher's predictions"}  # Every other step has a line of its own.
-    parts = ", ".join(
-        f"{format_bytes(count)} for {titles.get(name, name)}" for name, count in byte_counts.items()
-    )
-    total = format_bytes(sum(byte_counts.values()))
-    is_private = all(policy.protected_unit for policy in policies)
-    extra = "metadata" if scenario.plan.trains_in_steps or is_private else "metrics"
-    extra = f"{extra} and the keys of each secure sum" if masked else f"a few bytes of {extra}"
-    yield "sends", f"{total} per client ({encoding}): {parts}; plus {extra}"
-    for name, text in describe_statistics(scenario.plan.privacy, secure=masked).items():
-        if any(name in sizes for sizes in uploads):  # Those that would be noise are skipped.
-            yield "statistic", Notice(f"{name}: {text}", code="release", kind=name)
-    if masked:
-        for notice in describe_secure_sums(scenario.plan.privacy, scenario.clients.count):
-            yield "secure sums", notice
-        for notice in describe_shared_noise(scenario.plan.privacy, scenario.clients.count):
-            yield "secure sums", notice
-    rounds = scenario.plan.teacher_rounds
-    if rounds.count > 1:
-        sampling = describe_client_sampling(scenario.plan.algorithm, scenario.clients.count)
-        yield (
-            "rounds",
-            f"{rounds.count} rounds, with {sampling}; between rounds, "
-            "teachers train on the consensus of all predictions",
-        )
-    if scenario.plan.clients.evaluate_student:
-        yield "student", _describe_client_evaluation(scenario.method[0].name, policies)
-    # Only an algorithm's own steps say what they send.
-    if ships_with_fedkd(type(scenario.plan.algorithm)) and not scenario.plan.trains_in_steps:
-        yield (
-            "",
-            "Clients send nothing else: no records or model weights. Votes are noisy gradients."
-            if schedule.statistics_share < 1
-            else "Clients send nothing else: no records, model weights or gradients.",
-        )
+def _describe_uploads(scenario: Scenario, byte_counts: Counter[str]) -> Iterator[PlanItem]:
+    """State the size of the largest upload, given its bytes by step, and what hides it."""
+    privacy = scenario.plan.privacy
+    parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
+    form = "masked" if privacy.secure_aggregation else "before compression"
+    yield "sends", f"{format_bytes(byte_counts.total())} per client, {form}: {parts or 'no arrays'}"
+    if privacy.secure_aggregation:
+        for describe in (describe_secure_sums, describe_shared_noise):
+            for notice in describe(privacy, scenario.clients.count):
+                yield "secure sums", notice
     averaging = [b.name for b in scenario.baseline if b.name in ("fedavg", "fedprox")]
     if averaging:
         text = (
@@ -413,19 +360,6 @@ def _describe_uploads(
             "these sizes and the privacy settings do not cover."
         )
         yield "baseline", Notice(text, code="baseline_sends_weights", baselines=averaging)
-
-
-def _describe_client_evaluation(method: str, policies: Sequence[PrivacyPolicy]) -> Notice:
-    """Say whether the clients that receive the student report its test metrics."""
-    num_withheld = sum(EVALUATION not in policy.served_statistics for policy in policies)
-    text = f"the {method!r} student is sent to the clients, which evaluate it on their local test"
-    if num_withheld == len(policies):
-        text += " sets but report no metrics, because their privacy mechanism does not cover them"
-    else:
-        text += " sets and report summed metrics if their policies allow it"
-        if num_withheld:
-            text += f"; the privacy mechanism rules that out for {num_withheld} of them"
-    return Notice(text, code="client_evaluation", num_withheld=num_withheld)
 
 
 def _describe_adversaries(scenario: Scenario, names: Sequence[str]) -> Iterator[PlanItem]:

@@ -55,7 +55,7 @@ def _describe(
     sizes = f"{len(split.public):,} public, {len(split.test):,} labeled for testing"
     data = [("engine", f"{scenario.run.backend}: {plan_placement(scenario)}")]
     sent = schedule.describe(scenario.plan.privacy)
-    releases: list[PlanItem] = [("sends", notice) for notice in sent]
+    releases: list[PlanItem] = [("step", notice) for notice in sent]
     releases.append(("privacy", "topic models have no differential privacy guarantee"))
     if scenario.plan.privacy.secure_aggregation:
         notices = describe_secure_sums(scenario.plan.privacy, scenario.clients.count)

@@ -87,20 +87,6 @@ def _describe_content(kind: str, arrays: Collection[str], *, uses_dp: bool) -> s
     return f"masked: {content}" if "masked" in arrays else content
 
 
-def describe_statistics(policy: PrivacyPolicy, *, secure: bool) -> dict[str, str]:
-    """Say what each of a policy's statistics reveals, and with what protection, by name."""
-    policy = policy.for_statistics()
-    uses_dp = get_mechanism(policy).unit is not None
-    noise = get_mechanism(policy).description if uses_dp else "with no privacy guarantee"
-    receiver = "masked, so that the server sees their sum" if secure else "sent individually"
-    minimum = policy.min_document_frequency
-    contents = {
-        name: statistic.describe_content(uses_dp=uses_dp, min_document_frequency=minimum)
-        for name, statistic in policy.released_statistics.items()
-    }
-    return {name: f"{content}, {noise}; {receiver}" for name, content in contents.items()}
-
-
 def mechanism_label(name: str) -> str:
     """Return a privacy mechanism's display name, flagging post-processing without DP."""
     is_heuristic = getattr(MECHANISMS.find(name), "protection", None) == "heuristic"

@@ -47,14 +47,14 @@ class Probabilities(ArrayRelease):
             is_distribution=True,
             protected_by=WITHOUT_MECHANISM,
             is_optional=True,
-            reveals="the client's class frequencies, with noise that hides small counts",
+            reveals="the client's class frequencies (noise hides small counts, but no class)",
         ),
         "log_odds": ArraySpec(
             FLOATS,
             ("num_rows",),
             protected_by=WITHOUT_MECHANISM,
             is_optional=True,
-            reveals="open-set odds",
+            reveals="open-set odds (how much each query resembles the client's data)",
         ),
     }
 

@@ -28,6 +28,7 @@ from tests.algorithms.anchored.skewed_federation import (
     skewed,
     warned,
 )
+from tests.announcements import announced_steps
 from tests.app.deploy import hospitals, jobs
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
@@ -96,7 +97,7 @@ def test_check_forecasts_the_anchored_teachers_that_the_ledger_counts(tmp_path):
     plan = make_plan(scenario)
     ledger = read_jsonl(run(scenario).client(0) / "ledger.jsonl")
     sent = [entry for entry in ledger if entry["row_range"]]
-    assert dict(plan.releases)["step"].details["count"] == len(sent) - 1 == 2
+    assert announced_steps(plan)["anchored_teacher"].details["count"] == len(sent) - 1 == 2
     num_bytes = sum(entry["wire_bytes"] for entry in sent)
     assert plan.clients[0].sent_bytes == pytest.approx(num_bytes, rel=0.1)
 

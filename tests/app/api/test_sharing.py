@@ -236,6 +236,7 @@ def test_example_tabulates_the_methods_and_their_controls(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("announced")
 def test_readme_gives_the_same_comparison_in_python_and_on_the_command_line(monkeypatch):
     readme = (EXAMPLE.parents[1] / "README.md").read_text("utf-8")
     brief = BRIEF | {"teacher.max_steps": 3, "student.max_steps": 3, "run.n_jobs": 1}

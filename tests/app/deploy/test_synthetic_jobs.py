@@ -21,6 +21,7 @@ from fedkd.federation.protocol.messages import read_refusal
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.generators import TableGenerator, schema_generator
 from fedkd.results.seed_result import read_result
+from tests.announcements import announced_steps
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
 from tests.app.deploy.hospitals import NAMES, deploy
@@ -157,12 +158,12 @@ def test_review_lists_only_the_evaluations_that_the_client_serves(tmp_path, has_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("settings", "expected"), [([], 0), (["privacy.epsilon=1"], 4)])
-def test_check_counts_the_clients_that_withhold_test_metrics(tmp_path, settings, expected):
+@pytest.mark.parametrize(("settings", "expected"), [([], True), (["privacy.epsilon=1"], False)])
+def test_check_lists_test_metrics_unless_dp_withholds_them(tmp_path, settings, expected):
     file = deploy(tmp_path) / "server/scenario.toml"
     plan = make_plan(read_job(file, ["run.backend='remote'", *settings]))
-    (notice,) = (t for _, t in plan.releases if getattr(t, "code", "") == "client_evaluation")
-    assert notice.details["num_withheld"] == expected
+    assert "local_evaluation" in announced_steps(plan)
+    assert ("evaluation" in announced_steps(plan)) == expected
 
 
 @pytest.mark.slow

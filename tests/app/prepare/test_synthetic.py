@@ -109,11 +109,6 @@ def test_dp_refuses_drafted_bins(tmp_path):
         check_public_values(scenario(True))
 
 
-def test_check_names_each_release_of_a_student_once(tmp_path):
-    ((_, targets),) = make_plan(hospitals(tmp_path, method=[{"name": "lelp"}])).students
-    assert targets.count("subclasses") == 1
-
-
 @pytest.mark.slow
 def test_check_forecasts_the_download_of_the_generator(tmp_path):
     quick = {"teacher.epochs": 1, "student.epochs": 1, "run.baselines": False}

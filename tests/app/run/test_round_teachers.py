@@ -59,16 +59,6 @@ def documented_targets(teachers: fedkd.RoundTeachers) -> np.ndarray:
     return names["targets"]
 
 
-def assert_check_agrees(values: dict, result: fedkd.RunResults) -> None:
-    """``check`` names all that the run applied. Only tuning may find a correction needless."""
-    for name, text in fedkd.plan(values).students:
-        applied = set(re.split("; then |[;,] ", "; ".join(result.aggregation.loc[name])))
-        applied -= {"", "the round and blend that validation selected"}
-        applied -= {"pulls toward independent teachers"}
-        expected = set(re.split("; transport solver: |[;,] ", text.split("; ", 1)[1]))
-        assert applied <= expected and expected - applied <= {"prior correction"}
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, MASKED], ids=["plain", "masked"])
 def test_one_round_gives_each_methods_targets(tmp_path, targets, changes):
@@ -88,7 +78,6 @@ def test_one_round_gives_each_methods_targets(tmp_path, targets, changes):
     assert first.names == (("sum",) if changes else ("client-0", "client-1", "client-2"))
     assert changes or first.weights.std(axis=0).min() > 0.05  # They are not uniform.
     assert ("secure sum" in first.rule) == bool(changes)
-    assert_check_agrees(values, result)
 
 
 LIMITS = {"clients.count": 4, "release.encoding": "uint8"}
@@ -137,7 +126,6 @@ def test_anchored_rounds_give_their_targets(tmp_path, monkeypatch, targets, chan
         )
     if changes is MASKED:
         assert teachers.names == ("sum",)
-    assert_check_agrees(values, result)
 
 
 @pytest.mark.slow
@@ -164,7 +152,6 @@ def test_recipes_equal_numpy_on_the_replies(tmp_path, targets):
 
     np.testing.assert_allclose(result.teachers(name="knot-paper").weights, confidence, atol=1e-4)
     assert result.aggregation.targets["plain"] == "uniform weighting; no calibration"
-    assert_check_agrees(values, result)
 
 
 @pytest.mark.slow

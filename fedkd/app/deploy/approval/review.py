@@ -30,7 +30,6 @@ from fedkd.federation.privacy.description import (
 from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.remaining import EXHAUSTED_FRACTION
 from fedkd.federation.releases.drawn_queries import Template
-from fedkd.federation.releases.replies import Description
 from fedkd.federation.run_directory import MODEL_DIR
 from fedkd.models import parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model
@@ -67,15 +66,6 @@ def describe_plan(plan: JobPlan) -> Iterator[str]:
     policy = plan.policy
     config = plan.seeds[0].config
     yield from _describe_steps(plan)
-    if (
-        config.instance_weights
-        and plan.uses_teacher
-        and policy.permits_instance_weights
-        and plan.private
-    ):
-        text = "  instance weights: each sample's similarity to the private data; class frequencies"
-        text += ", with noise that hides small counts but not which classes occur"
-        yield Notice(text, code="release", kind="instance_weights")
     yield from _describe_budget_split(plan)
     if config.pretrain_teacher:
         allowed = policy.allows("pretraining", deployed=True)
@@ -159,8 +149,12 @@ def _describe_steps(plan: JobPlan) -> Iterator[str]:
     config = plan.seeds[0].config
     seeds = f", in each of {len(plan.seeds)} seeds" if plan.seeds[1:] else ""
     yield f"The server can ask for{seeds}:"
-    yield Notice(f"  describe: {Description.reveals}", code="release", kind="describe")
-    notices = (notice for seed in plan.seeds for notice in seed.schedule.describe(plan.policy))
+    weights = config.instance_weights and bool(plan.private)  # They are fitted to private data.
+    notices = (
+        notice
+        for seed in plan.seeds
+        for notice in seed.schedule.describe(plan.policy, instance_weights=weights)
+    )
     for notice in dict.fromkeys(notices):
         yield Notice(f"  {notice}", code=notice.code, **notice.details)
     admission = client_admission(config, plan.policy)

@@ -349,12 +349,7 @@ def describe_samples(scenario: Scenario, data: FederatedData) -> str:
 
 
 def describe_sampling(
-    scenario: Scenario,
-    data: FederatedData,
-    policies: Mapping[str, PrivacyPolicy],
-    *,
-    sends_students: bool,
-    asks_teachers: bool,
+    scenario: Scenario, data: FederatedData, policies: Mapping[str, PrivacyPolicy]
 ) -> Iterator[PlanItem]:
     """Describe what the clients download, how a budget is split and who sends no statistics.
 
@@ -362,8 +357,6 @@ def describe_sampling(
         scenario: The run.
         data: Its clients.
         policies: Their policies by name, unless they have the default.
-        sends_students: Whether they would take steps that read the student.
-        asks_teachers: Whether independent teachers would predict.
     """
     sampling = scenario.plan.sampling
     split = forecast_split(scenario, data)
@@ -384,8 +377,6 @@ def describe_sampling(
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = len(blank.to_bytes())
             text = f"a generator of at most {format_bytes(size)} per client, and no samples"
-        if split.num_rounds:
-            text += "; the scores to vote on in each round"
         if get_mechanism(scenario.plan.privacy).unit:
             explanation = kind.explain_budget()
             if split.num_rounds:
@@ -398,11 +389,6 @@ def describe_sampling(
         if declining:
             note = f"{format_truncated(declining)}: predictions, but no statistics"
             yield "declined", Notice(note, code="statistics_declined", clients=declining)
-    if sends_students:
-        text += "; the student's weights in each round"
-    is_simulated = scenario.plan.has_client_data and scenario.run.has_baselines
-    if is_simulated and scenario.data.has_test_set and asks_teachers:
-        text += "; only in a simulation, teachers also read the test set, for the baselines"
     yield "receives", Notice(text, code="download", bytes=size)
 
 

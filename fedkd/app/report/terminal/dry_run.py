@@ -78,7 +78,7 @@ class DryRun:
         clients: The simulated clients. Empty if deployed clients bring their own data.
         data: (heading, description) pairs on the backend and the data.
         releases: (heading, description) pairs on the clients' releases and privacy guarantees.
-        students: The name of each student and a description of its training targets.
+        students: The name of each student with what it learns from and the settings asked for.
         warnings: Likely problems with the scenario or its data.
         notes: Facts about the data, and what fedkd does about them. They need no action.
         others: The experiments of the methods that cannot share the first one's run.

@@ -4,9 +4,9 @@ import pytest
 
 from fedkd._utils.file_hashes import hash_directory
 from fedkd.app.deploy.approval.decisions import receive_job, review_job
-from fedkd.federation.privacy.description import describe_statistics
 from fedkd.federation.privacy.policy import parse_policy
 from fedkd.federation.releases.class_sums import ClassSums
+from fedkd.federation.statistic_steps import statistic_step
 from tests.app.deploy import hospitals
 from tests.app.deploy.coordinator import ask
 from tests.app.deploy.federation import set_policy
@@ -64,7 +64,7 @@ def test_suppression_is_only_described_for_exact_statistics(mechanism):
     policy = parse_policy(
         {"mechanism": {"name": mechanism}, "statistics": [{"name": "class_sums"}]}
     )
-    text = describe_statistics(policy, secure=False)["class_sums"]
+    text = statistic_step(ClassSums(), policy).reveals
     assert (ClassSums.exact_note in text) == (mechanism == "none")
 
 
