@@ -33,15 +33,18 @@ def factorize(
         soft_labels: Any word distributions of the same shape. Each counts as much as its document.
         num_topics: The rank.
     """
-    from sklearn.decomposition import NMF  # noqa: PLC0415  # slow import
+    from sklearn.decomposition import non_negative_factorization  # noqa: PLC0415  # slow import
 
     rows = slice(None, None, -(-bags.shape[0] // MAX_DOCUMENTS))
     own = vocabulary.tfidf(bags[rows].sign())
     if num_topics > min(own.shape) or not own.nnz:
         return None
     vectors = own if soft_labels is None else np.asarray(own + unit(soft_labels[rows]), np.float32)
-    model = NMF(num_topics, init="nndsvda", max_iter=NUM_ITERATIONS, tol=0, random_state=0)
-    return unit(model.fit(vectors).components_)
+    # The class `NMF` would also take the root of the squared error, which rounding makes negative
+    # if the factorization is exact.
+    options = {"init": "nndsvda", "max_iter": NUM_ITERATIONS, "tol": 0, "random_state": 0}
+    _, topics, _ = non_negative_factorization(vectors, n_components=num_topics, **options)
+    return unit(topics)
 
 
 def list_words(
