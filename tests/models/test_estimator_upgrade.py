@@ -142,21 +142,26 @@ def test_nested_steps_gain_the_attributes_that_they_lack():
     assert svc.score(csr_array(FEATURES), LABEL) > 0.9
 
 
-@pytest.mark.parametrize("method", ["sigmoid", "temperature"])
-def test_calibrator_of_probabilities_is_refused_only_if_earlier(method, tmp_path, monkeypatch):
-    model = fit_own(CalibratedClassifierCV(GaussianNB(), method=method, cv=2))
-    SklearnModel.load(save(model, tmp_path))
-    with raises(ModelError, code="library_version"):
-        SklearnModel.load(save_with_version("1.9.1", model, tmp_path, monkeypatch))
-
-
+@pytest.mark.parametrize("method", ["sigmoid", "isotonic"])
 @pytest.mark.parametrize(
-    ("inner", "method"), [(GaussianNB(), "isotonic"), (LogisticRegression(), "sigmoid")]
+    ("inner", "response"),
+    [(GaussianNB(), "predict_proba"), (LogisticRegression(), "decision_function")],
 )
-def test_other_calibrators_predict_as_before(inner, method, tmp_path, monkeypatch):
-    model = fit_own(CalibratedClassifierCV(inner, method=method, cv=2))
+def test_earlier_calibrator_gets_margins_or_else_probabilities(inner, response, method):
+    model = CalibratedClassifierCV(inner, method=method, cv=2, ensemble=False).fit(FEATURES, LABEL)
+    (fold,) = model.calibrated_classifiers_
+    scores = getattr(fold.estimator, response)(FEATURES).T
+    expected = np.array([each.predict(x) for each, x in zip(fold.calibrators, scores, strict=True)])
+    for _ in range(2):  # as after saving it again
+        upgrade_estimator(model)
+        np.testing.assert_allclose(model.predict_proba(FEATURES), (expected / expected.sum(0)).T)
+
+
+def test_converted_calibrator_can_be_saved_again(tmp_path, monkeypatch):
+    model = fit_own(CalibratedClassifierCV(GaussianNB(), cv=2))
     loaded = SklearnModel.load(save_with_version("1.9.1", model, tmp_path, monkeypatch))
-    np.testing.assert_array_equal(predict_proba(loaded, ROWS), predict_proba(model, ROWS))
+    again = SklearnModel.load(save(loaded, tmp_path))
+    np.testing.assert_array_equal(predict_proba(again, ROWS), predict_proba(loaded, ROWS))
 
 
 def test_own_step_that_cannot_predict_is_refused_on_loading(tmp_path, monkeypatch):

@@ -114,8 +114,8 @@ def read_trusted_estimator(file: Path, trusted: list[str], features: Any) -> Any
     if not is_earlier_version(sklearn_version):
         return import_module("skops.io").load(file, trusted=trusted)
     schema, members = _read_archive(file)
-    upgrade_archive(_nodes(schema), members)
-    estimator = _load_upgraded(_to_archive(schema, members), trusted)
+    upgrade_archive(schema_nodes(schema), members)
+    estimator = _load_upgraded(to_archive(schema, members), trusted)
     # A ValueError only means that it refuses such rows.
     with single_thread(), suppress(ValueError), warnings.catch_warnings(action="ignore"):
         estimator.predict_proba(features)
@@ -147,7 +147,9 @@ def _saved_versions(file: Path) -> tuple[object, object]:
     """Return the versions of scikit-learn and skops that a file names, or None for each."""
     try:
         schema, _ = _read_archive(file)
-        states = (node["content"] for node in _nodes(schema) if node["__loader__"] == "DictNode")
+        states = (
+            node["content"] for node in schema_nodes(schema) if node["__loader__"] == "DictNode"
+        )
         stamps = [state["_sklearn_version"] for state in states if "_sklearn_version" in state]
         sklearn_version = json.loads(stamps[0]["content"]) if stamps else None
         return sklearn_version, schema["_skops_version"]
@@ -174,9 +176,9 @@ def _checked_archive(file: Path, num_features: int) -> bytes:
     schema, members = _read_archive(file)
     max_bytes = MAX_EXPANSION * file.stat().st_size
     _check_archive(schema, members, num_features, max_bytes)  # also bounds the conversion's memory
-    if upgrade_archive(_nodes(schema), members):
+    if upgrade_archive(schema_nodes(schema), members):
         _check_archive(schema, members, num_features, max_bytes)
-    return _to_archive(schema, members)
+    return to_archive(schema, members)
 
 
 def _check_archive(
@@ -184,7 +186,7 @@ def _check_archive(
 ) -> None:
     """Remove the unused nodes in place, and refuse any other that is unsafe to construct."""
     num_bytes = 0
-    for index, node in enumerate(_nodes(schema), start=1):
+    for index, node in enumerate(schema_nodes(schema), start=1):
         if _UNUSED_TYPES.fullmatch(_type_name(node)):
             node.clear()
             node.update(_NONE)
@@ -198,7 +200,8 @@ def _check_archive(
         _check_array_size(data)
 
 
-def _to_archive(schema: Any, members: dict[str, bytes]) -> bytes:
+def to_archive(schema: Any, members: dict[str, bytes]) -> bytes:
+    """Return the skops archive that has a schema and other members."""
     copy = io.BytesIO()
     with ZipFile(copy, "w") as archive:
         archive.writestr(SCHEMA_FILE, json.dumps(schema))
@@ -207,7 +210,7 @@ def _to_archive(schema: Any, members: dict[str, bytes]) -> bytes:
     return copy.getvalue()
 
 
-def _nodes(value: Any) -> Iterator[dict[str, Any]]:
+def schema_nodes(value: Any) -> Iterator[dict[str, Any]]:
     """Yield the nodes of a skops schema, each before its children."""
     if isinstance(value, dict):
         if "__loader__" in value:
@@ -217,7 +220,7 @@ def _nodes(value: Any) -> Iterator[dict[str, Any]]:
         value = list(value.values())
     if isinstance(value, list):
         for child in value:
-            yield from _nodes(child)
+            yield from schema_nodes(child)
 
 
 def _type_name(node: dict[str, Any]) -> str:

@@ -14,15 +14,17 @@ from importlib import import_module
 from typing import Any
 
 import numpy as np
-from sklearn import base, calibration, impute, linear_model, svm, tree
+from sklearn import base, calibration, impute, linear_model, preprocessing, svm, tree
 
 from fedkd._utils.arrays import AnyArray
 
 LEAF = -1  # as a child's index, and as a `split_kind`
 NUMERIC_SPLIT = 0
 NO_CATEGORIES = -1
-# Plain records that a fitted grid search held in 1.7, and that a new fit no longer has.
+LOSS_MODULE = "sklearn._loss._loss"  # Before 1.9, its classes named only "_loss".
+# What a converted estimator can hold, but a new fit does not, as the records of 1.7's grid search.
 EARLIER_TYPES = (
+    f"{__name__}.EarlierScores",
     "sklearn.utils._metadata_requests.MetadataRequest",
     "sklearn.utils._metadata_requests.MethodMetadataRequest",
 )
@@ -55,8 +57,8 @@ def upgrade_archive(nodes: Iterable[dict[str, Any]], members: dict[str, bytes]) 
         if node["__loader__"] == "TreeNode" and len(node["__reduce__"]["args"]["content"]) == 3:
             _upgrade_tree(node, members)
             has_changed = True
-        elif node["__loader__"] == "LossNode" and node["__module__"] == "_loss":  # before 1.9
-            node["__module__"] = "sklearn._loss._loss"
+        elif node["__loader__"] == "LossNode" and node["__module__"] == "_loss":
+            node["__module__"] = LOSS_MODULE
             has_changed = True
     return has_changed
 
@@ -66,14 +68,19 @@ def _upgrade_tree(node: dict[str, Any], members: dict[str, bytes]) -> None:
     arguments = node["__reduce__"]["args"]["content"]
     num_features = int(arguments[0]["content"])
     file = f"n_categories-{num_features}.npy"
-    # The reader limits how many bytes the trees may share, so use the smallest integers.
-    members[file] = _to_bytes(np.full(num_features, NO_CATEGORIES, np.int8))
+    members[file] = _to_bytes(numeric_features(num_features))
     arguments.append(_ARRAY_NODE | {"type": "numpy", "file": file})
     file = node["content"]["content"]["nodes"]["file"]
-    members[file] = _to_bytes(_with_split_kinds(np.load(io.BytesIO(members[file]))))
+    members[file] = _to_bytes(with_split_kinds(np.load(io.BytesIO(members[file]))))
 
 
-def _with_split_kinds(saved: AnyArray) -> AnyArray:
+def numeric_features(num_features: int) -> AnyArray:
+    """Return a tree's number of categories for each feature, if none is categorical."""
+    # The reader limits how many bytes the trees may share, so use the smallest integers.
+    return np.full(num_features, NO_CATEGORIES, np.int8)
+
+
+def with_split_kinds(saved: AnyArray) -> AnyArray:
     """Copy a tree's nodes, shape (num_nodes,), to the current structured dtype."""
     dtype = import_module("sklearn.tree._tree").NODE_DTYPE
     earlier_fields = tuple(name for name in dtype.names if name not in _NEW_NODE_FIELDS)
@@ -108,8 +115,14 @@ def upgrade_estimator(estimator: Any) -> None:
             part.l1_ratios = (0.0,)  # the same default, which 1.10 cannot read as None
         if isinstance(part, linear_model.LogisticRegression):
             _upgrade_multi_class(part)
+            if vars(part).get("l1_ratio", 0) is None:  # `SelectFromModel` reads it as a number.
+                part.l1_ratio = float(vars(part).get("penalty") == "l1")
         elif isinstance(part, calibration.CalibratedClassifierCV):
-            _check_calibration(part)
+            for fold in getattr(part, "calibrated_classifiers_", ()):
+                if hasattr(fold.estimator, "predict_proba"):
+                    fold.estimator = EarlierScores(fold.estimator, fold.method)
+        elif isinstance(part, preprocessing.SplineTransformer) and hasattr(part, "bsplines_"):
+            raise ConversionError("it has a SplineTransformer")
 
 
 def _contents(value: Any, seen: set[int]) -> Iterator[Any]:
@@ -166,8 +179,21 @@ def _upgrade_multi_class(estimator: Any) -> None:
         raise ConversionError("it is a one-vs-rest logistic regression")
 
 
-def _check_calibration(estimator: Any) -> None:
-    """Refuse a calibrator of probabilities, since 1.10 gives all but the isotonic one logits."""
-    for fold in getattr(estimator, "calibrated_classifiers_", ()):
-        if fold.method != "isotonic" and not hasattr(fold.estimator, "decision_function"):
-            raise ConversionError("it was calibrated on another scale")
+class EarlierScores(base.ClassifierMixin, base.BaseEstimator):  # type: ignore[misc]  # untyped
+    """Gives a calibrator the scores that it was fitted on before 1.10.
+
+    Those were margins, or else probabilities. 1.10 prefers probabilities and takes their logits,
+    but passes on the margins of an estimator that has nothing else.
+    """
+
+    def __init__(self, estimator: Any, method: str) -> None:
+        self.estimator = estimator
+        self.method = method
+        self.classes_ = estimator.classes_
+
+    def decision_function(self, features: Any) -> Any:
+        """Return the scores, shape (num_samples,) or (num_samples, num_classes)."""
+        if hasattr(self.estimator, "decision_function"):
+            return self.estimator.decision_function(features)
+        probs = self.estimator.predict_proba(features)
+        return probs[:, 1] if len(self.classes_) == 2 and self.method != "temperature" else probs
