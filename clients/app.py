@@ -21,6 +21,7 @@ from flwr.clientapp import ClientApp
 from fedkd._utils.compute_settings import use_runtime
 from fedkd._utils.files import unsynced_writes
 from fedkd._utils.heartbeat import ACTIVITY
+from fedkd._utils.host_process import NO_AUTOLOGGING
 from fedkd._utils.progress import label_stages
 from fedkd.app.scenario.own_code import open_flower_run
 from fedkd.cache.memory import bypass_memory_caches
@@ -155,6 +156,7 @@ def _handle(handler: Handler, client: Client, fields: Fields) -> Release | Recor
         tolerate_divergence() if client.config.deployed else nullcontext(),
         # A deployed client must remember what it has pinned, even after a power failure.
         nullcontext() if client.config.deployed else unsynced_writes(),
+        NO_AUTOLOGGING,
         use_runtime(client.config.runtime),
         only_log_changed_outputs(enabled=client.config.deployed),
         checkpointing(client.folder, inputs),

@@ -17,6 +17,7 @@ import psutil
 from flwr.app import Context, Error, Message, RecordDict, UserConfig
 
 from fedkd._utils.disk import disk_full_error, is_disk_error
+from fedkd._utils.host_process import NO_AUTOLOGGING
 from fedkd._utils.logs import configure_logging
 from fedkd._utils.progress import STAGE_LISTENERS
 from fedkd.app.deploy.daemon import LOG_TIME_FORMAT
@@ -62,7 +63,8 @@ def _child(target: Callable[..., None], *args: object) -> None:
 
     threading.Thread(target=exit_with_parent, daemon=True).start()
     configure_logging(time_format=LOG_TIME_FORMAT)
-    target(*args)
+    with NO_AUTOLOGGING:
+        target(*args)
 
 
 class Worker:
