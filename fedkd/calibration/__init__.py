@@ -2,7 +2,7 @@
 
 Start at :mod:`.scaling`, which has the temperature and the intercepts. :mod:`.validation` fits them
 from sums that the clients report, so that the server needs no labels. :mod:`.decisions` turns
-probabilities into classes.
+probabilities into classes, and :mod:`.abstention` chooses when to predict none.
 """
 
 from fedkd.calibration.decisions import (

@@ -2,10 +2,12 @@
 
 The best rule depends on the metric (Elkan, IJCAI 2001; Koyejo et al., NeurIPS 2014): ``argmax`` for
 accuracy, ``balanced`` for macro-F1, ``threshold`` for a given risk, and ``min-cost`` for the mean
-ground cost. A :class:`DecisionRule` is saved beside the model as ``decision_rule.json``.
+ground cost. ``abstain`` leaves unsure samples to a person (Chow, 1970). A :class:`DecisionRule` is
+saved beside the model as ``decision_rule.json``.
 """
 
 from dataclasses import asdict, dataclass, field, replace
+from numbers import Real
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,7 +21,8 @@ from fedkd._utils.model_records import read_record
 from fedkd.columns.alignment import align, align_cost, class_axis
 from fedkd.errors import ArgumentError
 
-RuleName = Literal["argmax", "balanced", "threshold", "min-cost"]
+RuleName = Literal["argmax", "balanced", "threshold", "min-cost", "abstain"]
+ABSTAINED = -1  # the index of no class
 RULE_FILE = "decision_rule.json"
 EXPONENTS = np.linspace(0, 1, 21)  # candidates for the balanced rule
 MIN_FREQUENCY = 1e-6  # keeps the weight of a class that is never predicted finite
@@ -65,7 +68,7 @@ def threshold_decisions(probs: FloatArray, threshold: float, positive: int = 1) 
     """
     if probs.shape[1] != 2:
         message = f"$key needs two classes, but there are {probs.shape[1]}."
-        hint = "Use the 'balanced' or 'min-cost' rule."
+        hint = f"To skip unsure samples, use `with_rule('abstain', threshold={threshold})`."
         raise ArgumentError(message, key="threshold", value=threshold, hint=hint)
     return np.where(probs[:, positive] >= threshold, positive, 1 - positive).astype(np.int64)
 
@@ -132,7 +135,8 @@ class DecisionRule:
     Attributes:
         name: The selected rule.
         class_weights: The weights of ``balanced``, one per class, if known.
-        threshold: The probability of the positive class from which ``threshold`` predicts it.
+        threshold: The probability of the positive class from which ``threshold`` predicts it, or
+            that of the most probable class below which ``abstain`` predicts none.
         cost: The matrix of ``min-cost``, indexed by the true and then the predicted class, if any.
         positive: Index of the positive class among two. Thresholds, coefficients and the metrics of
             predicted risks all refer to it.
@@ -155,9 +159,7 @@ class DecisionRule:
 
     def __post_init__(self) -> None:
         check_literal("rule", self.name, RuleName)
-        if not 0 <= self.threshold <= 1:
-            message = "$key must be a probability from 0 to 1, got $value."
-            raise ArgumentError(message, key="threshold", value=self.threshold)
+        as_probability("threshold", self.threshold)
         if self.positive not in (0, 1):
             message = "$key must be the index of one of two classes, got $value."
             raise ArgumentError(message, key="positive", value=self.positive)
@@ -200,8 +202,8 @@ class DecisionRule:
         """Return a copy with another rule selected. Without arguments, nothing changes.
 
         Args:
-            name: The rule. ``threshold`` and ``cost`` imply it.
-            threshold: A new threshold on the probability of the positive class.
+            name: The rule. ``cost`` implies it, and so does ``threshold`` unless it is ``abstain``.
+            threshold: A new threshold; see the attribute.
             cost: A new cost matrix, shape (num_classes, num_classes); see the attribute.
 
         Raises:
@@ -209,8 +211,12 @@ class DecisionRule:
         """
         rule = self
         if threshold is not None:
-            name = _check_applies("threshold", "threshold", name)
-            rule = replace(rule, threshold=float(threshold))
+            abstains = (name or self.name) == "abstain"
+            name = "abstain" if abstains else _check_applies("threshold", "threshold", name)
+            rule = replace(rule, threshold=as_probability("threshold", threshold))
+        elif name == "abstain" != self.name:
+            hint = "`student.tune_threshold(inputs, y, accuracy=0.95)` finds one."
+            raise ArgumentError("The rule 'abstain' needs a $key.", key="threshold", hint=hint)
         if cost is not None:
             name = _check_applies("cost", "min-cost", name)
             rule = replace(rule, cost=_as_rows(cost))
@@ -218,6 +224,8 @@ class DecisionRule:
 
     def decide(self, probs: FloatArray) -> Int64Array:
         """Return class indices, shape (num_samples,), for ``probs`` (num_samples, num_classes).
+
+        A sample on which the rule abstains gets -1.
 
         Raises:
             ValueError: If the rule's parameter does not fit the number of classes.
@@ -228,7 +236,10 @@ class DecisionRule:
             return threshold_decisions(probs, self.threshold, self.positive)
         if self.name == "min-cost" and self.cost is not None:
             return min_cost_decisions(probs, self.cost)
-        return np.asarray(probs.argmax(axis=1), np.int64)
+        most_probable = np.asarray(probs.argmax(axis=1), np.int64)
+        if self.name == "abstain":
+            return np.where(probs.max(axis=1) >= self.threshold, most_probable, ABSTAINED)
+        return most_probable
 
     def save(self, folder: Path) -> None:
         """Write ``decision_rule.json`` to a model's ``folder``."""
@@ -253,6 +264,13 @@ class DecisionRule:
             None if content["cost"] is None else _as_rows(content["cost"]),
             int(content.get("positive", 1)),
         )
+
+
+def as_probability(key: str, value: object) -> float:
+    """Return a number from 0 to 1 as a float, or raise ``ValueError`` about ``key``."""
+    if not (isinstance(value, Real) and 0 <= float(value) <= 1):
+        raise ArgumentError("$key must be a number from 0 to 1, got $value.", key=key, value=value)
+    return float(value)
 
 
 def is_uniform_cost(cost: Float64Array) -> bool:

@@ -3,6 +3,8 @@
 This is bias-corrected temperature scaling (Alexandari et al., ICML 2020).
 """
 
+import json
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -83,9 +85,13 @@ class Calibration:
     def describe(self) -> str:
         """Say what the probabilities were calibrated to, for reports and model cards."""
         prior = PRIOR_DESCRIPTIONS[self.prior_source]
+        return prior if self.is_checked else f"{prior} {UNCHECKED_CONFIDENCE}"
+
+    @property
+    def is_checked(self) -> bool:
+        """Whether labels have set the temperature, and thus the model's confidence."""
         # Students saved by earlier versions name rules of thumb, which no labels checked either.
-        is_checked = self.temperature_source in ("labels", "validation")
-        return prior if is_checked else f"{prior} {UNCHECKED_CONFIDENCE}"
+        return self.temperature_source in ("labels", "validation")
 
     def save(self, folder: Path) -> None:
         """Write ``calibration.json`` to a model's ``folder``."""
@@ -99,6 +105,14 @@ class Calibration:
             ModelError: If the file is corrupt.
         """
         return read_record(folder / CALIBRATION_FILE, cls._parse) or cls()
+
+    @classmethod
+    def from_records(cls, records: Mapping[str, bytes]) -> Calibration:
+        """Like :meth:`load`, from the contents of a model's files. A damaged one counts as none."""
+        try:
+            return cls._parse(json.loads(records[CALIBRATION_FILE]))
+        except LookupError, TypeError, ValueError:
+            return cls()
 
     @classmethod
     def _parse(cls, content: dict[str, Any]) -> Calibration:

@@ -17,7 +17,8 @@ from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
 from fedkd._utils.model_records import corrupt_model_error
 from fedkd.calibration import Calibration
-from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName
+from fedkd.calibration.abstention import threshold_for_accuracy
+from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName, as_probability
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import BINS_FILE, Bins
@@ -213,13 +214,20 @@ class TrainedClassifier:
     def predict(self, inputs: Any) -> AnyArray:
         """Return the label that ``rule`` picks for each sample, shape (num_samples,).
 
+        Under the rule ``abstain``, the array has objects, and None for each unsure sample.
+
         Args:
             inputs: A batch of raw samples like those in training, such as a DataFrame, an array, or
                 a list of texts or images. The student does its own preprocessing.
         """
-        probs = self.output_probabilities(inputs)
-        labels: AnyArray = self.labels.decode(self.class_names)[self.rule.decide(probs)]
-        return labels
+        return self.decide(self.output_probabilities(inputs))
+
+    def decide(self, probs: Float64Array) -> AnyArray:
+        """Return the labels of :meth:`predict` for the result of :meth:`output_probabilities`."""
+        labels: AnyArray = self.labels.decode(self.class_names)
+        if self.rule.name == "abstain":
+            labels = np.array([*labels.tolist(), None], object)  # The last has the index -1.
+        return labels[self.rule.decide(probs)]
 
     def predict_proba(self, inputs: Any) -> Float64Array:
         """Return probabilities in the order of ``classes_``, shape (num_samples, num_classes).
@@ -258,7 +266,7 @@ class TrainedClassifier:
         return expected_values(self.output_probabilities(inputs), np.array(self.bins.values))
 
     def score(self, inputs: Any, y: Any, sample_weight: Any = None) -> float:
-        """Return the accuracy of :meth:`predict`.
+        """Return the accuracy of :meth:`predict`, in which an abstention counts as an error.
 
         Args:
             inputs: Raw samples, as in :meth:`predict`.
@@ -269,25 +277,30 @@ class TrainedClassifier:
         Raises:
             ValueError: If ``y`` has another shape, or neither the type nor any name of a class.
         """
+        probs, truth, is_labeled = self._predict_labeled(inputs, y)
+        # scikit-learn's `accuracy_score` refuses classes such as 0.5.
+        is_correct = (truth == self.rule.decide(probs)) & (truth >= 0)
+        weights = None if sample_weight is None else np.asarray(sample_weight)[is_labeled]
+        return float(np.average(is_correct[is_labeled], weights=weights))
+
+    def _predict_labeled(self, inputs: Any, y: Any) -> tuple[Float64Array, Int64Array, BoolArray]:
+        """Return the probabilities, each label's class or else -1, and which rows have a label."""
         inputs = read_dataset(inputs, "inputs", allow_random=True)
         table = ClassTable.of(self.class_names, self.labels)
         y = match_labels(read_labels(y), inputs, self.labels.column, table)
-        predicted = self.predict(inputs)
-        if y.shape != predicted.shape:
-            message = f"$key must have shape {predicted.shape}, got $value."
+        probs = self.output_probabilities(inputs)
+        if y.shape != probs.shape[:1]:
+            message = f"$key must have shape {probs.shape[:1]}, got $value."
             raise ArgumentError(message, key="y", value=y.shape)
         truth = table.find(y)
         is_other_type = (isinstance(label, str) != (self.classes_.dtype == object) for label in y)
         if len(y) and truth.max() < 0 and all(is_other_type):
             message = "$key must have labels like those of `classes_`, which is $value."
             raise ArgumentError(message, key="y", value=self.classes_.tolist())
-        # scikit-learn's `accuracy_score` refuses classes such as 0.5.
-        is_correct = truth == table.find(predicted)
         is_labeled = table.is_labeled(y, is_table=self.spec.input_type == "table")
         if len(y) and not is_labeled.any():
             raise ArgumentError("$key has no labeled sample.", key="y")
-        weights = None if sample_weight is None else np.asarray(sample_weight)[is_labeled]
-        return float(np.average(is_correct[is_labeled], weights=weights))
+        return probs, truth, is_labeled
 
     def fit(self, *_: Any, **__: Any) -> NoReturn:
         """Raise ``TypeError``: a student learns from teachers, so it cannot be fit on labels."""
@@ -340,8 +353,9 @@ class TrainedClassifier:
         """Return a student with the same probabilities, whose ``predict`` uses another rule.
 
         Args:
-            rule: ``argmax``, ``balanced``, ``threshold`` or ``min-cost``.
-            threshold: Predict ``pos_label`` if its probability is at least this.
+            rule: ``argmax``, ``balanced``, ``threshold``, ``min-cost`` or ``abstain``.
+            threshold: Predict ``pos_label`` if its probability is at least this. With ``abstain``,
+                predict the most probable class if it reaches this, and otherwise None.
             cost: Minimize this cost instead of the saved one, shape (num_classes, num_classes).
                 Rows are the true class and columns the predicted one, ordered as ``class_names``.
                 A DataFrame or nested dict is matched by name instead.
@@ -357,7 +371,27 @@ class TrainedClassifier:
         selected = self.rule.select(rule, threshold=threshold, cost=cost)
         if pos_label is not None:
             selected = replace(selected, positive=pos_label_index(pos_label, self.class_names))
+        selected.decide(np.zeros((0, len(labels))))  # Refuse a rule for another number of classes.
         return replace(self, rule=selected)
+
+    def tune_threshold(self, inputs: Any, y: Any, *, accuracy: float) -> Self:
+        """Return a student that abstains on as few samples as it must to reach an accuracy.
+
+        Its ``rule.threshold`` is the lowest at which the answered samples, at least 20, have that
+        accuracy. On new samples, the accuracy varies around it.
+
+        Args:
+            inputs: Raw samples that the student has not learned from, as in :meth:`predict`.
+            y: Their labels, as in :meth:`score`. A label that is no class counts as an error.
+            accuracy: The wanted accuracy on the samples that get an answer, from 0 to 1.
+
+        Raises:
+            ValueError: If no threshold reaches ``accuracy``. The message has the best one.
+        """
+        accuracy = as_probability("accuracy", accuracy)
+        probs, truth, is_labeled = self._predict_labeled(inputs, y)
+        threshold = threshold_for_accuracy(probs[is_labeled], truth[is_labeled], accuracy)
+        return self.with_rule("abstain", threshold=threshold)
 
     @property
     def estimator_(self) -> Any:

@@ -1,7 +1,7 @@
 """``fedkd.personalize``: adapt a student to one site's labeled data."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
@@ -12,26 +12,31 @@ from fedkd._utils.files import write_json
 from fedkd._utils.host_process import own_process
 from fedkd._utils.logs import warn_all
 from fedkd.cache.text_embeddings import share_embeddings
+from fedkd.calibration import Calibration
 from fedkd.data.class_table import ClassTable
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.dataset_items import read_dataset
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.inputs import match_labels, read_labels
-from fedkd.errors import ArgumentError, Notice
+from fedkd.errors import ArgumentError, ModelError, Notice
 from fedkd.models import parse_teacher, refuse_teacher_encoder
 from fedkd.models.base import Classifier, EstimatorModel, TrainableModel
 from fedkd.models.determinism import single_thread
 from fedkd.models.hf.classifier import TransformerClassifier
-from fedkd.models.personalization.blend import Blend
+from fedkd.models.output_calibration import apply_calibration
+from fedkd.models.personalization.blend import MIN_SAMPLES, Blend
 from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
+from fedkd.models.personalization.temperature import fit_temperature
 from fedkd.models.serialization import README_FILE, update_readme
 from fedkd.models.spec import ModelSpec
 from fedkd.models.standalone import copy_local_checkpoints, make_standalone
-from fedkd.models.training.trainer import predict_proba
+from fedkd.models.training.trainer import as_inputs, predict_proba
 
 _WARNING = "It was fitted on one site's private data without any protection. Do not share it."
+_DISTILLED = "It is the site's own architecture, distilled from the personalized student."
+_UNCHECKED = f"Checking its confidence needs a test set of {MIN_SAMPLES} labeled samples."
 
 
 @dataclass(frozen=True, eq=False)
@@ -39,7 +44,7 @@ class PersonalizedStudent(TrainedClassifier):
     """A student that was adapted to one site. It is as private as that site's data.
 
     Attributes:
-        blend: The site's intercept, and the weight of its own model.
+        blend: The site's intercept and temperature, and the weight of its own model.
         is_distilled: Whether ``model`` is the site's own architecture after learning from the
             blend, instead of the blend itself.
     """
@@ -47,11 +52,16 @@ class PersonalizedStudent(TrainedClassifier):
     blend: Blend = field(default_factory=Blend)
     is_distilled: bool = False
 
+    @property
+    def is_calibrated(self) -> bool:
+        """Whether labels have checked its confidence, at this site or in the shared student."""
+        is_checked = Calibration.from_records(self.records).is_checked
+        return is_checked or self.blend.temperature is not None
+
     def describe(self) -> str:
-        """Say in one sentence what the model is."""
-        if not self.is_distilled:
-            return self.blend.describe()
-        return "It is the site's own architecture, distilled from the personalized student."
+        """Say what the model is, and whether its confidence is unchecked."""
+        text = _DISTILLED if self.is_distilled else self.blend.describe()
+        return f"{text} {_UNCHECKED}" if self.blend.intercept and not self.is_calibrated else text
 
     def _write(self, folder: Path) -> None:
         """Write the model and its blend, with a card that says that both are private."""
@@ -76,12 +86,15 @@ def personalize(
 ) -> PersonalizedStudent:
     """Add a site's own intercept to a student, and blend it with a model of the site's data.
 
-    The weight of that model is selected by cross-validation. Nothing leaves this process. With
-    fewer than 20 samples, the result predicts like ``student``, and a warning says so.
+    The weight of that model is selected by cross-validation. Classes that ``y`` lacks keep the
+    student's probabilities. If no labels have checked the student's confidence, a temperature is
+    fitted too. Nothing leaves this process. With fewer than 20 samples, the result predicts like
+    ``student``, and a warning says so.
 
     Args:
         student: The result of ``fedkd.load_student`` or ``fedkd.distill``.
-        inputs: The site's samples, in any form that ``student.predict`` accepts.
+        inputs: The site's samples, in any form that ``student.predict`` accepts. The student
+            should not have learned from them, or the temperature makes it overconfident.
         y: Their labels, shape (num_samples,). A Dataset's own are matched by their class names.
         teacher: The site's own model, as a name or the settings of a ``[teacher]`` table. "auto"
             is the default model of the input type, and None fits only the intercept. On a
@@ -90,8 +103,8 @@ def personalize(
         seed: Seed for training the site's own model.
 
     Returns:
-        A classifier with the interface of ``student``. Its ``blend`` has the intercept and the
-        weight. It is as private as the site's data.
+        A classifier with the interface of ``student``. Its ``blend`` has the intercept, the
+        weight and the temperature. It is as private as the site's data.
 
     Raises:
         ValueError: If a label is unknown, the lengths differ or ``teacher`` cannot be trained.
@@ -146,6 +159,7 @@ def fit_personalized(
     data: Samples,
     recipe: OwnModel | None,
     queries: Inputs | None = None,
+    test: Samples | None = None,
 ) -> tuple[PersonalizedStudent, OwnModel | None]:
     """Personalize a student on validated samples. Also return the own model's selected recipe.
 
@@ -154,18 +168,44 @@ def fit_personalized(
         data: The site's labeled samples, which may be empty.
         recipe: How to train the site's own model, or None to blend the student with no model.
         queries: Any inputs on which to distill the blend into the network of ``recipe``.
+        test: The site's test set, which may be empty, if ``data`` has taught the student.
     """
+    calibrates = not Calibration.from_records(student.records).is_checked
+    held_out = test if calibrates and test is not None and len(test) >= MIN_SAMPLES else None
     selected, out_of_fold = recipe.select(data) if recipe and len(data) else (recipe, None)
-    blend = blend_with_own_model(student.model, data, out_of_fold)
+    blend = blend_with_own_model(
+        student.model,
+        data,
+        out_of_fold,
+        calibrate=calibrates and held_out is None,
+        is_unseen=test is None,
+    )
     own = selected.fit(data) if selected and blend.weight else None
     with single_thread():
         own_probs = predict_proba(own, queries) if own is not None and queries else None
     model = distill_blend(student.model, blend, data, recipe, queries, own_probs=own_probs)
+    if held_out is not None and blend.intercept:
+        unscaled = model or PersonalizedClassifier(student.model, own, blend)
+        blend = _add_temperature(blend, unscaled, held_out)
     blended = PersonalizedClassifier(student.model, own, blend)
     values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
     values["model"] = model or blended.as_transformer() or blended
     values["is_private"] = True
     return PersonalizedStudent(**values, blend=blend, is_distilled=model is not None), selected
+
+
+@single_thread()
+def _add_temperature(blend: Blend, model: Classifier, test: Samples) -> Blend:
+    """Fit a temperature on a site's test set. A network that was distilled gets it in place."""
+    inputs = as_inputs(model, test.inputs)
+    probs = predict_proba(model, inputs)
+    temperature = fit_temperature(probs, test.label, blend.new_classes)
+    if not isinstance(model, PersonalizedClassifier):
+        try:
+            apply_calibration(model, Calibration(temperature), inputs, probs)
+        except ModelError:  # It does not end in a linear layer.
+            return blend
+    return replace(blend, temperature=temperature)
 
 
 def distill_blend(

@@ -4,7 +4,6 @@ import json
 import logging
 import shutil
 import warnings
-from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -40,6 +39,7 @@ from fedkd.models.hf.loading import quiet_transformers
 from fedkd.models.model_directory import is_private_model, make_model_dir
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
+from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier, log_probs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
@@ -106,10 +106,10 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
     names = saved_classifier.load_class_names(student)
     inner = model
     layout = DEFAULT_LAYOUT
-    intercept: tuple[float, ...] = ()
+    blend = None
     if isinstance(model, PersonalizedClassifier) and model.own is None:
         inner = model.student
-        intercept = model.blend.intercept
+        blend = model.blend
     if isinstance(inner, MarginalizedClassifier):
         layout = inner.layout
         inner = inner.inner
@@ -144,7 +144,7 @@ def export_onnx(student: Path, file: Path) -> ExportResult:
             "calibration": Calibration.load(student).describe(),
             "decision_rule": json.dumps(asdict(DecisionRule.load(student))),
         }
-        write_graph(staged, spec, layout, {**metadata, **spec.metadata}, intercept)
+        write_graph(staged, spec, layout, {**metadata, **spec.metadata}, blend)
         parsed = texts
         if isinstance(texts, TableRows):  # The graph must read raw cells as `predict` does.
             parsed, _ = texts.apply(to_data_schema(texts.schema))
@@ -185,22 +185,21 @@ def check_export_target(file: Path) -> None:
 
 
 class ProbabilityWrapper(nn.Module):
-    """Convert logits of classes or subclasses to probabilities, with any site's ``intercept``."""
+    """Convert logits of classes or subclasses to probabilities, with any site's ``blend``."""
 
-    def __init__(
-        self, network: nn.Module, layout: OutputLayout, intercept: Sequence[float]
-    ) -> None:
+    def __init__(self, network: nn.Module, layout: OutputLayout, blend: Blend | None) -> None:
         super().__init__()
         self.network = network
         self.layout = layout
-        self.intercept = intercept
+        self.blend = blend
 
     def forward(self, *inputs: Tensor) -> Tensor:
         """Return probabilities, shape (batch_size, num_classes)."""
         outputs = self.network(*inputs)
         logits = outputs if self.layout == DEFAULT_LAYOUT else self.layout.class_logits(outputs)
-        if self.intercept:
-            logits = log_probs(logits) + logits.new_tensor(self.intercept)
+        if self.blend and self.blend.intercept:
+            logits = log_probs(logits) + logits.new_tensor(self.blend.intercept)
+            logits = logits / (self.blend.temperature or 1.0)
         return torch.softmax(logits, dim=1)
 
 
@@ -209,7 +208,7 @@ def write_graph(
     spec: ExportSpec,
     layout: OutputLayout,
     metadata: dict[str, str],
-    intercept: Sequence[float] = (),
+    blend: Blend | None = None,
 ) -> None:
     """Write the network, its optional preprocessor and the metadata as one ONNX model.
 
@@ -218,7 +217,7 @@ def write_graph(
         spec: The network and its inputs.
         layout: The arrangement of its outputs.
         metadata: Texts to store in the model, by key.
-        intercept: A site's offset of each class's logit, or () for none.
+        blend: A site's intercept and temperature, if any.
 
     Raises:
         ModelError: If PyTorch cannot export the architecture.
@@ -231,7 +230,7 @@ def write_graph(
         with warnings.catch_warnings(), quiet_transformers():
             warnings.simplefilter("ignore")
             program: Any = torch.onnx.export(
-                ProbabilityWrapper(spec.module.cpu().eval(), layout, intercept),
+                ProbabilityWrapper(spec.module.cpu().eval(), layout, blend),
                 tuple(spec.example_inputs.values()),
                 input_names=list(spec.example_inputs),
                 output_names=[OUTPUT_NAME],

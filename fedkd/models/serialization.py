@@ -242,6 +242,8 @@ def save_calibration(
     rule.save(folder)
     if (folder / README_FILE).is_file():
         text = CARD["calibration"].format(f"{calibration.describe()} {note}".strip(), rule.name)
+        if rule.name == "abstain":
+            text += "\n\n" + CARD["abstain"].format(rule.threshold)
         if len(class_names) == 2:
             positive = markdown_code(class_names[rule.positive])
             text += "\n\n" + CARD["positive_class"].format(positive)

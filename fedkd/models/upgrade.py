@@ -20,6 +20,8 @@ def upgrade_metadata(stored: Mapping[str, Any]) -> dict[str, Any]:
     values = dict(stored)
     if values["kind"] == "module":  # 0.8.0 did not save the limit.
         values.setdefault("max_batch_size", 64)
+    if values["kind"] == "personalized":  # Up to 0.14.0, they had neither.
+        values = {"temperature": None, "new_classes": []} | values
     if values["kind"] == "topics":  # Up to 0.13.0, they read the markup of HTML.
         values.setdefault("literal", True)
     return values

@@ -33,7 +33,7 @@ def fit(
     label: str | None = None,
     *,
     public: Any = None,
-    share: Literal["probabilities", "embeddings", "statistics"] | None = None,
+    share: Literal["probabilities", "validation", "embeddings", "statistics"] | None = None,
     parent: RunResults | TrainedClassifier | str | Path | None = None,
     topics: int | None = None,
     student: Any = None,
@@ -70,9 +70,10 @@ def fit(
         public: Unlabeled samples that all parties may see, for the teachers to predict. They can
             have any form that a site's inputs have. By default, the queries are synthetic.
         share: The most that may leave a site, as a shorthand for ``privacy.allow``.
-            "probabilities" are the teachers' output distributions, and "embeddings" adds what LELP
-            needs. Neither allows statistics, word counts or validation. "statistics" does, and
-            is the default unless a ``parent`` shared less.
+            "probabilities" are the teachers' output distributions. "validation" adds losses on
+            held-out rows, which select and calibrate the student, and "embeddings" adds what LELP
+            needs instead. "statistics" allows everything, and is the default unless
+            a ``parent`` shared less.
         parent: An earlier result, student, or directory of either, to update instead of training
             afresh. The sites may add classes, columns and categories, and may lack old classes.
             The update keeps its privacy settings, public samples, columns and class order, unless

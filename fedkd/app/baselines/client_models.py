@@ -117,12 +117,16 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         if is_deep(site.config.teacher):
             announce(f"Training the model of {name} in this process, on {default_device()}.")
         with rescope_error_key("model", "teacher"):
-            model, _ = fit_personalized(student, site.train, site.own_model, site.queries)
+            model, _ = fit_personalized(
+                student, site.train, site.own_model, site.queries, site.test
+            )
         if not model.blend.intercept:
-            _warn(name, model.describe())
+            _warn(name, "personalized", model.describe())
+        elif not model.is_calibrated:
+            _warn(name, "calibrated", model.describe())
         return model
 
 
-def _warn(name: str, reason: str) -> None:
-    text = f"The model of {name} is not personalized. {reason}"
+def _warn(name: str, step: str, reason: str) -> None:
+    text = f"The model of {name} is not {step}. {reason}"
     warn_all([Notice(text, code="not_personalized", sites=[name])])

@@ -72,7 +72,7 @@ def init(
     ] = None,
     share: Annotated[
         str | None,
-        typer.Option(help="The most that may leave a client: 'probabilities' or 'embeddings'."),
+        typer.Option(help="What may leave a site: probabilities, validation or embeddings."),
     ] = None,
     public_samples: Annotated[
         int | None, typer.Option(min=1, help="Number of your own samples to treat as public.")

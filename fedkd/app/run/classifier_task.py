@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
 from rich.cells import cell_len
 
 from fedkd._utils.arrays import AnyArray
@@ -28,6 +29,7 @@ from fedkd.app.report.summary import (
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.experiments import renumber_tables
+from fedkd.calibration.decisions import ABSTAINED, as_probability
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms import MECHANISMS
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
     from fedkd.distillation.classifier import TrainedClassifier
     from fedkd.models.onnx_export import ExportResult
 
+UNSURE = "(unsure)"
 _REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
 
 
@@ -116,6 +119,7 @@ class ClassificationTask:
         *,
         names: Sequence[str],
         header: bool,
+        abstain_below: float | None,
     ) -> list[str]:
         """Return ``label  probability  text or name`` for each sample, and then any warnings.
 
@@ -127,11 +131,13 @@ class ClassificationTask:
             parts: The same samples by file. Warnings about them come last, as ``Notice``.
             names: What identifies each sample to the user.
             header: Whether column titles come first.
+            abstain_below: The threshold of the rule ``abstain``, or None for the saved rule.
         """
-        model = _load_classifier(student)
+        model = _load_classifier(student, abstain_below)
         probs = replace(model, reference=None).output_probabilities(inputs)
         chosen = model.rule.decide(probs)
-        labels = [model.class_names[index] for index in chosen]
+        labels = [UNSURE if k == ABSTAINED else model.class_names[k] for k in chosen]
+        chosen = np.where(chosen == ABSTAINED, probs.argmax(axis=1), chosen)
         columns = {"prediction": labels}
         if model.bins is not None:
             expected = [f"{value:.6g}" for value in probs @ model.bins.values]
@@ -147,12 +153,17 @@ class ClassificationTask:
         return [*lines, *model.check_coverage(parts)]
 
     def tabulate_predictions(
-        self, student: Path, inputs: Inputs, parts: Mapping[str, Inputs]
+        self,
+        student: Path,
+        inputs: Inputs,
+        parts: Mapping[str, Inputs],
+        *,
+        abstain_below: float | None,
     ) -> tuple[dict[str, AnyArray], Sequence[str]]:
         """Return the label, any expected value and each class's probability, and the warnings."""
-        model = _load_classifier(student)
+        model = _load_classifier(student, abstain_below)
         probs = replace(model, reference=None).output_probabilities(inputs)
-        columns = {"prediction": model.labels.decode(model.class_names)[model.rule.decide(probs)]}
+        columns = {"prediction": model.decide(probs)}
         if model.bins is not None:
             columns["expected_value"] = probs @ model.bins.values
         columns |= {f"probability_{name}": probs[:, i] for i, name in enumerate(model.class_names)}
@@ -170,10 +181,13 @@ class ClassificationTask:
         return str(export)
 
 
-def _load_classifier(folder: Path) -> TrainedClassifier:
+def _load_classifier(folder: Path, abstain_below: float | None) -> TrainedClassifier:
     from fedkd.distillation.classifier import TrainedClassifier  # noqa: PLC0415
 
-    return TrainedClassifier.load(folder)
+    model = TrainedClassifier.load(folder)
+    if abstain_below is None:
+        return model
+    return model.with_rule("abstain", threshold=as_probability("--abstain-below", abstain_below))
 
 
 def _check_plugins(scenario: Scenario) -> None:

@@ -15,7 +15,7 @@ import numpy as np
 from fedkd._utils.logs import collect_warnings
 from fedkd.app.run.prediction_files import check_output, write_output
 from fedkd.app.run.saved_students import find_student_dir
-from fedkd.app.run.task_type import task_from_student
+from fedkd.app.run.task_type import TaskType, task_from_student
 from fedkd.columns.dataframes import from_columns
 from fedkd.columns.names import column_name
 from fedkd.data.boilerplate import Boilerplate
@@ -60,6 +60,7 @@ def predict_arguments(
     *,
     header: bool = False,
     boilerplate_from: Path | None = None,
+    abstain_below: float | None = None,
 ) -> list[str]:
     """Format a student's predictions for data files, or for one value per input column.
 
@@ -70,6 +71,7 @@ def predict_arguments(
         text: Name of the files' text column, if it differs from the student's.
         header: Whether a classifier's lines start with the column titles.
         boilerplate_from: A data file of the site's texts, whose shared passages are removed first.
+        abstain_below: Predict no class unless one reaches this probability.
 
     Returns:
         The lines to print, followed by the coverage check's warnings as ``Notice`` objects.
@@ -81,13 +83,14 @@ def predict_arguments(
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
     inputs = _without_boilerplate(inputs, student, boilerplate_from, text)
-    task = task_from_student(student)
+    task = _task(student, abstain_below)
     lines = task.format_predictions(
         student,
         inputs,
         _by_origin(parts),
         names=[abridge(n, _MAX_PRINTED_WIDTH) for n in _display_names(inputs, _valid_rows(parts))],
         header=header,
+        abstain_below=abstain_below,
     )
     return [*lines, *(notice for part in parts for notice in part.warnings)]
 
@@ -100,12 +103,14 @@ def write_predictions(
     method: str | None = None,
     text: str | None = None,
     boilerplate_from: Path | None = None,
+    abstain_below: float | None = None,
 ) -> list[str]:
     """Write one row per sample, in input order, with its IDs, prediction and all probabilities.
 
     Every column of a file that the student does not read is copied, so that IDs are kept without
     naming them. ``row`` numbers the samples from 1, within each ``file`` if there are several.
-    A blank or invalid row keeps its place, with empty predictions and a warning.
+    A blank or invalid row keeps its place, with empty predictions and a warning. A sample on which
+    the student abstains has probabilities, but no prediction.
 
     Args:
         run: A run directory or a saved student.
@@ -114,6 +119,7 @@ def write_predictions(
         method: Name of the method whose student predicts, or None for the first method.
         text: Name of the files' text column, if it differs from the student's.
         boilerplate_from: A data file of the site's texts, whose shared passages are removed first.
+        abstain_below: Predict no class unless one reaches this probability.
 
     Returns:
         A line to print, followed by the coverage check's warnings as ``Notice`` objects.
@@ -130,8 +136,10 @@ def write_predictions(
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
     inputs = _without_boilerplate(inputs, student, boilerplate_from, text)
-    task = task_from_student(student)
-    predicted, notices = task.tabulate_predictions(student, inputs, _by_origin(parts))
+    task = _task(student, abstain_below)
+    predicted, notices = task.tabulate_predictions(
+        student, inputs, _by_origin(parts), abstain_below=abstain_below
+    )
     copies = []
     for part in parts:
         num_rows = len(part.is_valid)
@@ -145,11 +153,23 @@ def write_predictions(
     # As objects, integer labels do not become floats beside a missing one.
     answers = pd.DataFrame(predicted, index=_valid_rows(parts)).astype({"prediction": object})
     write_output(table.join(answers), output)
+    num_unsure = answers.prediction.isna().sum()
+    unsure = (
+        f" {num_unsure:,} of them are empty, since the student is unsure." if num_unsure else ""
+    )
     return [
-        f"Wrote {len(inputs):,} predictions to {output}.",
+        f"Wrote {len(inputs):,} predictions to {output}.{unsure}",
         *notices,
         *(notice for part in parts for notice in part.warnings),
     ]
+
+
+def _task(student: Path, abstain_below: float | None) -> TaskType[Any]:
+    task = task_from_student(student)
+    if abstain_below is not None and task.name == "topics":
+        message = "$key only applies to classifiers, but this is a topic model."
+        raise DataError(message, key="--abstain-below", value=abstain_below, hint="Omit it.")
+    return task
 
 
 def _without_boilerplate(

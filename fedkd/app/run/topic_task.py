@@ -130,7 +130,7 @@ class TopicTask:
         return [*lines, *check_new_texts("the input", texts)]
 
     def tabulate_predictions(
-        self, student: Path, texts: Sequence[str], _: object
+        self, student: Path, texts: Sequence[str], _: object, **_options: object
     ) -> tuple[dict[str, AnyArray], Sequence[str]]:
         """Return the largest topic's words and each topic's proportion, numbered from 1."""
         from fedkd.topics.topic_model import check_new_texts, load_topic_model

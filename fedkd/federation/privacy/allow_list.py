@@ -53,6 +53,7 @@ _PROBABILITIES = ("predictions", UNVALIDATED_ROUNDS, "codistillation", "bias", "
 # The lists that `fit(share=...)` and `init --share` stand for.
 SHARE_LEVELS = {
     "probabilities": _PROBABILITIES,
+    "validation": (*_PROBABILITIES, *VALIDATED_ROUNDS),
     "embeddings": (*_PROBABILITIES, "embeddings", PRETRAINED_EMBEDDINGS),
     "statistics": (DEFAULTS,),  # An update needs this to share more than its parent did.
 }

@@ -7,15 +7,19 @@ out-of-fold predictions, as in stacking (Wolpert, Neural Networks 5(2), 1992).
 A small site's labels differ from the student's predictions by chance, and adapting to that would
 only add noise. Both steps therefore start from even odds that the site needs no change, and leave
 the student as far as the site's evidence says (Kass and Raftery, JASA 90(430), 1995).
+
+A site joins to learn the classes that it has never labeled, and its labels say nothing about how
+often those occur. Both steps therefore only change the odds among the site's own classes.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import Float64Array, FloatArray, Int64Array, softmax
 from fedkd.errors import ArgumentError
 from fedkd.metrics.checks import check_predictions
 
@@ -23,24 +27,28 @@ MIN_SAMPLES = 20
 NUM_FOLDS = 5
 WEIGHTS = (0.0, 0.25, 0.5, 0.75, 1.0)
 # Standard deviations of the intercept's Gaussian priors, for a site that differs a little or a lot.
-# Even the wider one keeps the logit of an absent class finite.
 PRIOR_SCALES = (0.5, 2.0)
 MIN_PROBABILITY = 1e-6  # No model can veto a class.
 
 
 @dataclass(frozen=True)
 class Blend:
-    """A site's logits: (1 − weight) · (student's + intercept) + weight · own model's.
+    """A site's logits: ((1 − weight) · (student's + intercept) + weight · own model's) / T.
 
     Attributes:
         intercept: One offset per class, or () to leave the student unchanged.
         weight: Weight of the site's own model, from 0 to 1.
         num_samples: Number of samples that it was fitted on.
+        temperature: The divisor T, or None if the site has not checked the confidence.
+        new_classes: Indices of the classes that the site has never labeled. Their intercept is 0,
+            and the student takes the own model's place for them.
     """
 
     intercept: tuple[float, ...] = ()
     weight: float = 0.0
     num_samples: int = 0
+    temperature: float | None = None
+    new_classes: tuple[int, ...] = ()
 
     def apply(self, student: FloatArray, own: FloatArray | None = None) -> Float64Array:
         """Return personalized probabilities, shape (num_samples, num_classes).
@@ -58,37 +66,54 @@ class Blend:
         if self.weight:
             if own is None:
                 raise ArgumentError("This blend needs the probabilities $key.", key="own")
-            logits = (1 - self.weight) * logits + self.weight * _log(own)
-        probs: Float64Array = scipy.special.softmax(logits, axis=1)
-        return probs
+            logits = (1 - self.weight) * logits + self.weight * self._complete(own, logits)
+        return softmax(logits, self.temperature or 1.0)
 
     def soft_labels(self, student: FloatArray, own: FloatArray | None = None) -> Float64Array:
         """Like :meth:`apply`, but average probabilities, shape (num_samples, num_classes).
 
-        A transfer set also has classes that the site lacks, which its model's logits would veto.
+        A transfer set also has samples unlike the site's, on which its model's logits mislead.
 
         Args:
             student: The student's probabilities, shape (num_samples, num_classes).
             own: Those of the site's own model, if it has a weight, of the same shape.
 
         Example:
-            >>> Blend((0.0, 0.0), 0.25).soft_labels(np.array([[0.2, 0.8]]), np.array([[1.0, 0]]))
+            >>> Blend((0.0, 0.0), 0.5).soft_labels(np.array([[0.2, 0.8]]), np.array([[0.6, 0.4]]))
             array([[0.4, 0.6]])
         """
-        probs = Blend(self.intercept).apply(student)
-        return probs if own is None else (1 - self.weight) * probs + self.weight * own
+        probs = replace(self, weight=0.0).apply(student)
+        if own is None:
+            return probs
+        own_probs = replace(self, weight=1.0).apply(student, own)
+        return (1 - self.weight) * probs + self.weight * own_probs
+
+    def _complete(self, own: FloatArray, student_logits: Float64Array) -> Float64Array:
+        """Return the own model's logits, with the student's for the new classes.
+
+        The own model only divides the probability that the student gives to the site's classes.
+        Otherwise it would veto every class that it has never seen.
+        """
+        is_own = np.isin(np.arange(own.shape[1]), self.new_classes, invert=True)
+        logits = _log(own)
+        total = partial(scipy.special.logsumexp, axis=1, keepdims=True)
+        shift = total(student_logits[:, is_own]) - total(logits[:, is_own])
+        return np.where(is_own, logits + shift, student_logits)
 
     def describe(self) -> str:
         """Say in one sentence what the personalized model is."""
         if not self.intercept:
             return (
-                f"It is the global student: personalization needs {MIN_SAMPLES} labeled samples, "
-                f"but there are {self.num_samples}."
+                f"It is the shared student: adapting and calibrating it needs {MIN_SAMPLES} "
+                f"labeled samples, but there are {self.num_samples}."
             )
+        calibrated = ", calibrated on the site's labels" if self.temperature else ""
         if self.weight == 1:
-            return "It is the site's own model: the student did not help in cross-validation."
-        blend = f", blended with the site's own model at weight {self.weight:g}"
-        return f"It is the student with the site's intercept{blend if self.weight else ''}."
+            scope = " on the site's classes" if self.new_classes else ""
+            reason = "the student did not help in cross-validation"
+            return f"It is the site's own model{scope}{calibrated}: {reason}."
+        blend = f", blended with the site's own model at weight {self.weight:g}" * bool(self.weight)
+        return f"It is the student with the site's intercept{blend}{calibrated}."
 
 
 def fit_blend(
@@ -125,11 +150,28 @@ def fit_blend(
     if len(y_true) < MIN_SAMPLES:
         return Blend(num_samples=len(y_true))
     check_predictions(student.astype(np.float64), y_true)
+    every_class = np.arange(student.shape[1])
+    # Whoever labels one of two classes has also ruled out the other.
+    classes = np.unique(y_true) if len(every_class) > 2 else every_class
+    probs = _restrict(student, classes)
+    labels = np.searchsorted(classes, y_true)
     weight = 0.0
-    if own is not None:
+    if own is not None and (has_prediction := np.isfinite(own).all(axis=1)).sum() >= MIN_SAMPLES:
+        check_predictions(own[has_prediction].astype(np.float64), y_true[has_prediction])
         folds = assign_folds(y_true) if folds is None else folds
-        weight = _select_weight(student, y_true, own, folds, min_weight)
-    return Blend(fit_intercept(student, y_true), weight, len(y_true))
+        weight = max(_select_weight(probs, labels, _restrict(own, classes), folds), min_weight)
+    offsets = np.array(fit_intercept(probs, labels))
+    intercept = np.zeros(len(every_class))
+    intercept[classes] = offsets - offsets[labels].mean()  # New classes lose nothing on average.
+    new_classes = tuple(np.setdiff1d(every_class, classes).tolist())
+    return Blend(tuple(intercept.tolist()), weight, len(y_true), new_classes=new_classes)
+
+
+def _restrict(probs: FloatArray, classes: Int64Array) -> Float64Array:
+    """Return the probabilities given that a sample has one of ``classes``, in their order."""
+    floored = np.maximum(probs[:, classes].astype(np.float64), MIN_PROBABILITY)
+    restricted: Float64Array = floored / floored.sum(axis=1, keepdims=True)
+    return restricted
 
 
 def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
@@ -142,8 +184,7 @@ def fit_intercept(probs: FloatArray, y_true: Int64Array) -> tuple[float, ...]:
         probs: Predicted probabilities, shape (num_samples, num_classes).
         y_true: True labels, shape (num_samples,).
     """
-    floored = np.maximum(probs.astype(np.float64), MIN_PROBABILITY)
-    floored /= floored.sum(axis=1, keepdims=True)
+    floored = _restrict(probs, np.arange(probs.shape[1]))
     counts = np.bincount(y_true, minlength=probs.shape[1])
     fits = [_fit_under_prior(floored, counts, scale) for scale in PRIOR_SCALES]
     intercepts, log_bayes_factors = map(np.array, zip(*fits, strict=True))
@@ -213,12 +254,9 @@ def assign_folds(
 
 
 def _select_weight(
-    student: FloatArray, y_true: Int64Array, own: FloatArray, folds: Int64Array, min_weight: float
+    student: FloatArray, y_true: Int64Array, own: FloatArray, folds: Int64Array
 ) -> float:
     has_prediction = np.isfinite(own).all(axis=1)
-    if has_prediction.sum() < MIN_SAMPLES:
-        return 0.0
-    check_predictions(own[has_prediction].astype(np.float64), y_true[has_prediction])
     errors = np.zeros(len(WEIGHTS))
     for fold in np.unique(folds[has_prediction]):
         intercept = fit_intercept(student[folds != fold], y_true[folds != fold])
@@ -228,7 +266,7 @@ def _select_weight(
             errors[index] -= _log(probs[np.arange(len(probs)), y_true[rows]]).sum()
     # Select instead of averaging: any weight above 0 makes the site keep and run a second model.
     own_model_helps = _posterior(errors[0] - errors[1:]).sum() > 0.5
-    return max(WEIGHTS[int(errors.argmin())] if own_model_helps else 0.0, min_weight)
+    return WEIGHTS[int(errors.argmin())] if own_model_helps else 0.0
 
 
 def _log(probs: FloatArray) -> Float64Array:

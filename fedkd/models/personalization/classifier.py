@@ -43,9 +43,17 @@ class BlendedModule(torch.nn.Module):
         """Return the site's logits, shape (batch_size, num_classes)."""
         logits = log_probs(self.student(batch))
         logits = logits + logits.new_tensor(self.blend.intercept)
-        if self.own is None:
-            return logits
-        return logits.lerp(log_probs(self.own(batch)), self.blend.weight)
+        if self.own is not None:
+            logits = logits.lerp(
+                self._complete(log_probs(self.own(batch)), logits), self.blend.weight
+            )
+        return logits / (self.blend.temperature or 1.0)
+
+    def _complete(self, own: torch.Tensor, student: torch.Tensor) -> torch.Tensor:
+        is_own = torch.ones(own.shape[1], dtype=torch.bool, device=own.device)
+        is_own[list(self.blend.new_classes)] = False
+        shift = student[:, is_own].logsumexp(dim=1) - own[:, is_own].logsumexp(dim=1)
+        return torch.where(is_own, own + shift[:, None], student)
 
 
 def log_probs(output: Any) -> torch.Tensor:
@@ -100,19 +108,22 @@ class PersonalizedClassifier:
         """Return the blend as one transformer, which is saved as an ordinary checkpoint.
 
         Returns:
-            The student with the intercept in its output layer, or the site's own model if it has
-            all the weight. None for other blends, and for a head without a bias, such as GPT-2's.
+            The student with the intercept and temperature in its output layer, or the site's own
+            model if it has all the weight and all the classes. None for other blends, and for an
+            intercept on a head without a bias, such as GPT-2's.
         """
-        if self.blend.weight == 1 and isinstance(self.own, TransformerClassifier):
-            return self.own
-        if self.own is not None or not isinstance(self.student, TransformerClassifier):
+        blend = self.blend
+        is_own = blend.weight == 1 and not blend.new_classes
+        model = self.own if is_own else self.student
+        if (self.own is not None and not is_own) or not isinstance(model, TransformerClassifier):
             return None
-        head = output_layer(self.student.module)
-        if head is None or head.bias is None:
+        head = output_layer(model.module)
+        if head is None or (head.bias is None and not is_own):
             return None
-        shared = {id(p): p for p in set(self.student.module.parameters()) - set(head.parameters())}
-        student = replace(self.student, module=copy.deepcopy(self.student.module, shared))
-        return fold_calibration(student, Calibration(intercepts=self.blend.intercept))
+        shared = {id(p): p for p in set(model.module.parameters()) - set(head.parameters())}
+        model = replace(model, module=copy.deepcopy(model.module, shared))
+        intercept = Calibration(intercepts=() if is_own else blend.intercept)
+        return fold_calibration(model, intercept.then(Calibration(blend.temperature or 1.0)))
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the blend, and both models in subdirectories."""
@@ -125,6 +136,12 @@ class PersonalizedClassifier:
     def load(cls, folder: Path, load_part: Callable[[Path], Classifier]) -> PersonalizedClassifier:
         """Load the blend, and its models with ``load_part``."""
         values = read_metadata(folder).values
-        blend = Blend(tuple(values["intercept"]), values["weight"], values["num_samples"])
+        blend = Blend(
+            tuple(values["intercept"]),
+            values["weight"],
+            values["num_samples"],
+            values["temperature"],
+            tuple(values["new_classes"]),
+        )
         own = load_part(folder / _OWN_DIR) if blend.weight else None
         return cls(load_part(folder / _STUDENT_DIR), own, blend)

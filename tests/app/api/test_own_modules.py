@@ -330,7 +330,10 @@ def test_calibration_skips_a_hidden_layer_as_wide_as_the_output():
     np.testing.assert_allclose(probs, expected, atol=1e-5)
 
 
-@pytest.mark.parametrize("blend", [Blend(), Blend((1.0, -1.0)), Blend((1.0, -1.0), 0.25)])
+@pytest.mark.parametrize(
+    "blend",
+    [Blend(), Blend((1.0, -1.0), 0.25), Blend((1.0, 0.0), 0.25, 0, 0.5, (1,)), Blend((1.0, -1.0))],
+)
 def test_personalized_module_predicts_like_its_classifier(blend):
     own = built(linear, seed=1) if blend.weight else None
     model = PersonalizedClassifier(built(linear), own, blend)
