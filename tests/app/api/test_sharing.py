@@ -71,6 +71,13 @@ def keys(caught):
     [
         ("probabilities", PROBABILITIES, "knot", {"probabilities"}),
         pytest.param(
+            "validation",
+            [*PROBABILITIES, "anchored_rounds", "validation"],
+            "knot",
+            {"probabilities", "validation"},
+            marks=pytest.mark.slow,
+        ),
+        pytest.param(
             "embeddings",
             EMBEDDINGS,
             ["lelp", "kd"],
