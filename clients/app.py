@@ -58,6 +58,7 @@ from .received_inputs import receive_input
 from .refusals import check_plugins_are_unchanged, check_refusals, refusal_message, step_id
 from .secure_aggregation import SecureAggregationClient
 from .step_runner import requested_step, serve_step
+from .teachers.approved_files import approved_teacher
 
 app = ClientApp()
 Handler = Callable[[Client, Fields], Release | RecordDict]
@@ -140,7 +141,9 @@ def _reply(handler: Handler, client: Client, message: Message) -> RecordDict:
         generator = fields.get(GENERATOR_FIELD)
         if isinstance(generator, bytes):
             accept_generator(client.folder, client.config, generator)
-        return gate.release_reply(asked, _handle(handler, client, fields), fields)
+        with approved_teacher(client) if kind == "step" else nullcontext():
+            reply = _handle(handler, client, fields)
+        return gate.release_reply(asked, reply, fields)
 
 
 def _handle(handler: Handler, client: Client, fields: Fields) -> Release | RecordDict:

@@ -44,7 +44,7 @@ def review(
 
 @app.command()
 def approve(folder: Folder, job: JobId, by: By = "", reason: Reason = "") -> None:
-    """Let this client serve a job until its policy or data version changes."""
+    """Let this client serve a job until its policy, data version or pretrained teacher changes."""
     os.environ.setdefault("HF_HUB_OFFLINE", "1")  # A job must not trigger downloads.
     from fedkd.app.deploy.approval.decisions import approve_job
 

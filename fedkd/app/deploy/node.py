@@ -22,7 +22,7 @@ from fedkd.app.deploy.worker import ForkedCall, Worker, repeat
 from fedkd.errors import DeployError, FedkdError, ReleaseError
 from fedkd.federation._flower.node import BlockedUpload, UploadError
 from fedkd.federation._flower.serde import content_bytes
-from fedkd.federation.agreement import is_approved
+from fedkd.federation.agreement import OTHER_TEACHER, has_other_teacher, is_approved
 from fedkd.federation.deployment_settings import (
     DECISIONS_FILE,
     DELIVERED_FILE,
@@ -118,6 +118,7 @@ class ClientService:
         self._state = Heartbeat()
         self._server = HeartbeatReply()
         self._inputs: list[str | None] = []
+        self._stopped: list[str] = []  # the open jobs whose teacher has changed
         self._downloads: dict[str, _StudentDelivery] = {}  # by job
         blocked = read_json_or_none(folder / BLOCKED_UPLOAD_FILE)
         self._blocked = BlockedUpload(**blocked) if blocked else None
@@ -159,6 +160,7 @@ class ClientService:
             logger.info("%s", error or f"Connected to {self.settings.server}.")
         status.ready, status.error, status.error_code = state
         status.notes = [f"job {job}: {text}" for job, text in self._state.jobs.items()]
+        status.notes += [f"job {job}: {OTHER_TEACHER}" for job in self._stopped]
         for job, download in self._downloads.copy().items():
             if download.note and self._lacks_student(job):  # The operator may have fetched it.
                 status.notes.append(f"job {job}: {download.note}")
@@ -181,6 +183,7 @@ class ClientService:
         if self.monitor.status.ready and read_json_or_none(self.folder / OPEN_JOBS_FILE) != [*jobs]:
             with suppress(OSError):  # The next call tries again.
                 write_json(self.folder / OPEN_JOBS_FILE, [*jobs])
+        self._stopped = [job for job in jobs if has_other_teacher(self.folder / STATE_DIR, job)]
         self._state.jobs = jobs
         self._inputs = inputs
 

@@ -23,7 +23,9 @@ from fedkd._utils.progress import STAGE_LISTENERS
 from fedkd.app.deploy.daemon import LOG_TIME_FORMAT
 from fedkd.app.engines.apps import app_module_name, client_app
 from fedkd.errors import DeployError, FedkdError
+from fedkd.federation.agreement import is_approved
 from fedkd.federation.protocol.messages import PROCESS_DIED
+from fedkd.federation.teacher_files import TeacherFiles
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +74,7 @@ class Worker:
 
     To free leaked memory, it is restarted before a request if it is an hour old or has grown by a
     quarter of system memory since its first reply. A model loaded for that reply does not count.
-    It is also restarted if it has died.
+    It is also restarted if it has died, or if it may have imported another version of a teacher.
     """
 
     def __init__(self, data: Path) -> None:
@@ -83,9 +85,11 @@ class Worker:
 
     def handle(self, message: Message, node: int, config: UserConfig) -> Message:
         """Return the reply to a request, or an error message if the process dies."""
-        if self._needs_restart():
+        stamp = self._stamp_teacher(config)
+        if self._needs_restart() or (stamp and self._teacher_stamp not in ([], stamp)):
             self.stop()
             self._start()
+        self._teacher_stamp = stamp or self._teacher_stamp
         try:
             self._pipe.send((message, node, config))
             reply: Message = self._pipe.recv()
@@ -107,6 +111,13 @@ class Worker:
         self._process, self._pipe = _fork("clients", handle_requests, self._data)
         self._expires = time.monotonic() + MAX_LIFETIME_SECONDS
         self._base_memory = None
+        self._teacher_stamp: list[int] = []
+
+    def _stamp_teacher(self, config: UserConfig) -> list[int]:
+        """Return the stamp of a request's pretrained teacher, or [] if it will not load one."""
+        state = Path(self._data)
+        job = Path(str(config.get("run-folder"))).parent.name
+        return TeacherFiles.read(state / job).stamp() if is_approved(state, job) else []
 
     def _needs_restart(self) -> bool:
         if not self._process.is_alive() or time.monotonic() > self._expires:
