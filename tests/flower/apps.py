@@ -49,6 +49,19 @@ def accuracy(student) -> float:
     return float((student.predict(TEST[["a", "b"]]) == TEST.label).mean())
 
 
+class PolledGrid(InlineGrid):
+    """Like Flower's own grids, it takes messages, and later hands out their replies."""
+
+    replies = ()
+
+    def push_messages(self, messages):
+        self.replies = list(self.send_and_receive(messages))
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, reply_to_message_ids):
+        return self.replies
+
+
 class App:
     """The server and nodes of one federation, and the requests of its latest Flower run."""
 
@@ -77,7 +90,7 @@ class App:
 
         self.requests = []
         app = client_app(lambda c: self.nodes[c.node_config["partition-id"]], [record, *mods])
-        self.grid = InlineGrid(app, len(self.nodes), dict(run_config))
+        self.grid = PolledGrid(app, len(self.nodes), dict(run_config))
         return self
 
     def run(self, overrides=(), **options):

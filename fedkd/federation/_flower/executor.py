@@ -7,9 +7,8 @@ import hashlib
 import math
 import ssl
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
@@ -56,8 +55,9 @@ from fedkd.federation._flower.chunking import (
     OutgoingMessage,
 )
 from fedkd.federation._flower.http_clients import flower_client
-from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor, backoff
+from fedkd.federation._flower.node import MAX_BACKOFF, LongPollInterceptor
 from fedkd.federation._flower.process_state import set_identity
+from fedkd.federation._flower.replies import NodeWatcher, Pending
 from fedkd.federation.protocol.fields import TRAINS
 from fedkd.federation.protocol.messages import REPLY_LOST
 
@@ -66,19 +66,10 @@ ACQUIRE_TASK = "/flwr.proto.Runtime/AcquireTask"
 SERVER_POLL_SECONDS = 5.0
 
 
-@dataclass
-class _Pending:
-    request: Message
-    since: float  # Start of the timeout.
-    reply: IncomingMessage | None = None
-    offline_since: float = math.inf
-
-    @property
-    def is_training(self) -> bool:
-        return any(TRAINS in record for record in self.request.content.config_records.values())
+_Pending = Pending[IncomingMessage]
 
 
-class LongPollingGrid(HttpGrid):
+class LongPollingGrid(HttpGrid, NodeWatcher[IncomingMessage]):
     """A Flower grid that saves HTTP requests by batching messages and long-polling for replies.
 
     Args:
@@ -89,7 +80,6 @@ class LongPollingGrid(HttpGrid):
     """
 
     max_training_seconds = 12 * 3600.0
-    max_offline_seconds = math.inf
 
     def __init__(self, server: str, ca: bytes, token: str, max_reply_bytes: ReplyLimit) -> None:
         super().__init__(server, root_certificates=ca, token=token)
@@ -117,31 +107,14 @@ class LongPollingGrid(HttpGrid):
         for message in sent:
             message.metadata.ttl = max(self.max_training_seconds, timeout or 0)
         self._send(sent)
-        return self._receive(sent, start, timeout or math.inf)
+        waiting = (_Pending(message, start, _is_training(message)) for message in sent)
+        return self._receive(waiting, start, timeout or math.inf)
 
-    def _receive(self, sent: Sequence[Message], start: float, timeout: float) -> Iterator[Message]:
-        waiting = {message.metadata.message_id: _Pending(message, start) for message in sent}
-        try:
-            while waiting:
-                self._poll(waiting, timeout)
-                polled = time.monotonic()  # Others may reply while the caller handles a reply.
-                for key, pending in list(waiting.items()):
-                    reply = self._read(pending, polled - start)
-                    if reply is not None or polled - pending.since > timeout:
-                        self._discard(waiting.pop(key))
-                    if reply is not None:
-                        yield reply
-                offline_seconds = (polled - pending.offline_since for pending in waiting.values())
-                if all(seconds > self.max_offline_seconds for seconds in offline_seconds):
-                    return
-                if any(pending.reply for pending in waiting.values()):
-                    backoff(start)
-        finally:
-            for pending in waiting.values():
-                self._discard(pending)
+    def _must_pause(self, waiting: Iterable[_Pending]) -> bool:
+        """The SuperLink holds a poll open, unless a reply is still being uploaded."""
+        return any(pending.reply for pending in waiting)
 
-    def _poll(self, waiting: dict[str, _Pending], timeout: float) -> None:
-        """Look for replies, then note which of the other clients are online."""
+    def _fetch(self, waiting: Mapping[str, _Pending], timeout: float) -> None:
         expected = {key for key, pending in waiting.items() if not pending.reply}
         can_block = len(expected) == len(waiting)
         self._long_poll.seconds = max(1, min(timeout, SERVER_POLL_SECONDS)) if can_block else 0
@@ -149,16 +122,6 @@ class LongPollingGrid(HttpGrid):
             pending = waiting[header.metadata.reply_to_message_id]
             limit = self._reply_limit(pending.request.content) + FRAMING_BYTES
             pending.reply = IncomingMessage(header, tree, limit)
-            pending.offline_since = math.inf
-        unanswered = [pending for pending in waiting.values() if not pending.reply]
-        online = set(self.get_node_ids()) if unanswered else set()
-        for pending in unanswered:
-            if pending.request.metadata.dst_node_id not in online:
-                pending.offline_since = min(pending.offline_since, time.monotonic())
-                continue
-            pending.offline_since = math.inf
-            if pending.is_training:
-                pending.since = time.monotonic()
 
     def _discard(self, pending: _Pending) -> None:
         """Remove a reply from the SuperLink, or else its request. The reply has removed that."""
@@ -215,6 +178,10 @@ class LongPollingGrid(HttpGrid):
         except Exception as error:
             return Message(Error(UNREADABLE, type(error).__name__), reply_to=request)
         return reply
+
+
+def _is_training(request: Message) -> bool:
+    return any(TRAINS in record for record in request.content.config_records.values())
 
 
 def _local_http(server: str, ca: bytes | None) -> httpx.Client:
