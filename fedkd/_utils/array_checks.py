@@ -1,7 +1,7 @@
 """Conversion and validation of the arguments of public functions that compute in NumPy."""
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, get_args
 
 import numpy as np
 
@@ -123,7 +123,7 @@ def check_distributions(
 
 def check_literal(name: str, value: object, literal: Any) -> None:
     """Raise ``ArgumentError`` unless ``value`` is one of the strings of a ``Literal`` type."""
-    choices = literal.__args__  # PyTorch 2.6 cannot compile `get_args`.
+    choices = get_args(literal)
     if not isinstance(value, str) or value not in choices:
         message = f"$key must be one of {choices}, got $value."
         raise ArgumentError(message, key=name, value=value, suggestion=closest(str(value), choices))

@@ -183,11 +183,9 @@ def write_arrays(path: Path, arrays: Mapping[str, AnyArray], *, compress: bool =
     Raises:
         ValueError: If an array holds Python objects, which NumPy would pickle.
     """
-    if any(np.asarray(array).dtype.hasobject for array in arrays.values()):
-        raise ValueError("object arrays would be pickled")  # `allow_pickle` needs NumPy 2.2
     save: Callable[..., None] = np.savez_compressed if compress else np.savez
     with atomic_open(path) as file:
-        save(file, **arrays)
+        save(file, allow_pickle=False, **arrays)
 
 
 def read_arrays(path: Path, names: Sequence[str] | None = None) -> dict[str, GenericArray]:

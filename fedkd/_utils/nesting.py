@@ -15,8 +15,9 @@ _DEEP_KEY = re.compile(rf"(?:^|[\[{{,])(?:{_KEY_PART}\.){{{MAX_DEPTH + 1}}}", re
 class NestingError(tomllib.TOMLDecodeError):
     """Values are nested too deeply. This is a ``ValueError``, as syntax errors are."""
 
-    def __init__(self, message: str = f"values are nested more than {MAX_DEPTH} levels deep"):
-        ValueError.__init__(self, message)  # The parent's arguments differ between Pythons.
+    def __init__(self, msg: str = f"values are nested more than {MAX_DEPTH} levels deep"):
+        super().__init__(msg, doc="", pos=0)
+        self.args = (msg,)  # It has no position to show.
 
 
 def parse_toml(text: str) -> dict[str, Any]:
