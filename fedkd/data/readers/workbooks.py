@@ -1,10 +1,11 @@
 """Reader for Excel workbooks with one sheet of data."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 from xml.etree.ElementTree import ParseError
+from xml.parsers.expat import ExpatError
 from zipfile import BadZipFile
 
 from python_calamine import (
@@ -18,7 +19,7 @@ from python_calamine import (
 from fedkd._utils.resource_limits import memory_limit
 from fedkd.data.readers.headers import NUM_PROBED_RECORDS, find_header
 from fedkd.data.readers.rows import find_columns, from_stored, pack_stored, read_rows
-from fedkd.data.readers.sheet_scan import SheetScan, cell_position, scan_sheet
+from fedkd.data.readers.sheet_scan import SheetScan, cell_address, cell_position, scan_sheet
 from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
 
@@ -41,15 +42,14 @@ def read_workbook(path: Path, origin: str, columns: ColumnNames) -> RawTable:
     try:
         with CalamineWorkbook.from_path(path) as workbook:
             scans = {name: scan_sheet(path, name) for name in _visible_sheets(workbook)}
-            for name, scan in scans.items():
-                _check_extent(scan, name, origin)
+            _check_extent(scans, origin)
             sheets = [
                 workbook.get_sheet_by_name(name, load_merged_cells=scan.has_merged_cells)
                 for name, scan in scans.items()
             ]
             sheet = _choose_sheet(sheets, origin)
             rows: _Rows = sheet.to_python()
-    except (BadZipFile, CalamineError, KeyError, ParseError) as error:
+    except (BadZipFile, CalamineError, ExpatError, KeyError, ParseError) as error:
         raise ValueError(str(error)) from error
     start = rows[:NUM_PROBED_RECORDS]
     records = [["" if cell == "" else str(from_stored(cell)) for cell in row] for row in start]
@@ -82,18 +82,19 @@ def _visible_sheets(workbook: CalamineWorkbook) -> list[str]:
     ]
 
 
-def _check_extent(scan: SheetScan, name: str, origin: str) -> None:
-    """Refuse a sheet that is too large, or nearly empty up to a stray cell."""
-    last_column = max(scan.columns, key=lambda letters: (len(letters), letters), default="A")
-    height = cell_position(scan.last_cell)[0] + 1
-    width = cell_position(f"{last_column}1")[1] + 1
-    limit = max(_MAX_SPARSE_CELLS, _MAX_CELLS_PER_VALUE * scan.num_cells)
-    is_sparse = height * max(width, _MIN_ROW_CELLS) > limit
-    if is_sparse or _BYTES_PER_CELL * height * width > memory_limit():
+def _check_extent(scans: Mapping[str, SheetScan], origin: str) -> None:
+    """Refuse sheets that together are too large, or nearly empty up to a stray cell."""
+    areas = {name: scan.height * max(scan.width, _MIN_ROW_CELLS) for name, scan in scans.items()}
+    num_cells = sum(scan.num_cells for scan in scans.values())
+    is_sparse = sum(areas.values()) > max(_MAX_SPARSE_CELLS, _MAX_CELLS_PER_VALUE * num_cells)
+    num_bytes = _BYTES_PER_CELL * sum(scan.height * scan.width for scan in scans.values())
+    if is_sparse or num_bytes > memory_limit():
+        name = max(areas, key=areas.__getitem__)
+        scan = scans[name]
         raise DataError(
-            f"The sheet {name!r} is too large to read: it reaches to the cell $value and the "
-            f"column {last_column}, although only {scan.num_cells:,} cells have any content.",
-            value=scan.last_cell,
+            f"The sheet {name!r} is too large to read: it reaches to the row and the column of "
+            f"$value. {scan.num_cells:,} of its cells have any content, which may be a space.",
+            value=cell_address(scan.height - 1, scan.width - 1),
             file=origin,
             code="sheet_too_large",
             hint="Delete the rows and columns beyond your data, or save the sheet as a CSV file.",
