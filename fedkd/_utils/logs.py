@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from fedkd.errors import FedkdWarning, is_note
+from fedkd.errors import FedkdWarning, Notice, is_note
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
@@ -19,6 +19,7 @@ _MARKUP = re.compile(r"<(?=[A-Za-z/!?])|\](?=\()|\[(?=/|@|link\b)")
 # Control characters, line separators, overrides of the writing direction and lone surrogates.
 UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _collected: ContextVar[list[Any] | None] = ContextVar("collected_warnings", default=None)
+_shown: ContextVar[list[str] | None] = ContextVar("shown_warnings", default=None)
 
 
 def configure_logging(level: int = logging.INFO, time_format: str = "%H:%M:%S") -> None:
@@ -66,6 +67,41 @@ def collect_warnings(notices: list[Any]) -> Iterator[None]:
         yield
 
 
+class _Recorder(logging.Handler):
+    """Keeps the logged warnings for :func:`record_warnings`, and changes nothing that is shown."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if (shown := _shown.get()) is not None:
+            shown.append(Notice(record.getMessage()))
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger and logger.handlers in ([], [self]):
+            logger = logger.parent if logger.propagate else None
+        if logger is None and logging.lastResort:  # Python only uses it if there is no handler.
+            logging.lastResort.handle(record)
+
+
+_RECORDER = _Recorder(logging.WARNING)
+
+
+@contextmanager
+def record_warnings() -> Iterator[None]:
+    """Keep the warnings that fedkd issues or logs in a block, for :func:`recorded_warnings`."""
+    loggers = [log for log in map(logging.getLogger, _PACKAGES) if _RECORDER not in log.handlers]
+    for logger in loggers:
+        logger.addHandler(_RECORDER)
+    try:
+        with _shown.set([]):
+            yield
+    finally:
+        for logger in loggers:
+            logger.removeHandler(_RECORDER)
+
+
+def recorded_warnings() -> list[str]:
+    """Return the distinct warnings so far in the innermost :func:`record_warnings` block."""
+    return list(dict.fromkeys(_shown.get() or ()))
+
+
 def warn_all(notices: Iterable[str]) -> None:
     """Issue each notice as a ``FedkdWarning`` that points to the line that called fedkd.
 
@@ -82,5 +118,7 @@ def warn_all(notices: Iterable[str]) -> None:
     for notice in notices:
         if is_note(notice):
             logging.getLogger(__name__).info("%s", notice)
-        else:
-            warnings.warn(FedkdWarning(notice), stacklevel=stacklevel)
+            continue
+        if (shown := _shown.get()) is not None:
+            shown.append(notice)
+        warnings.warn(FedkdWarning(notice), stacklevel=stacklevel)

@@ -31,7 +31,7 @@ def compare_models(
         groups: The ID of each sample's person, whose samples are not independent.
         old_classes: The indices of the earlier model's classes, if it lacks any. Its probabilities
             of the others are 0, so only their accuracy is stated.
-        is_unseen: Whether it is known that the earlier model has not trained on the samples.
+        is_unseen: Whether it is known that no model has seen the samples.
 
     Example:
         >>> before = np.full((30, 2), 0.5)
@@ -40,7 +40,7 @@ def compare_models(
         'better'
     """
     is_old = np.isin(y_true, np.arange(after.shape[1]) if old_classes is None else old_classes)
-    subject = "that neither student trained on" if is_unseen else "that the new student never saw"
+    subject = "that neither student trained on" if is_unseen else "that give only upper bounds"
     sentences = []
     details: dict[str, Any] = {"verdict": "no clear difference", "nll": [], "num_samples": 0}
     if is_old.any():
@@ -53,9 +53,8 @@ def compare_models(
         accuracy = float(np.mean(after[~is_old].argmax(axis=1) == y_true[~is_old]))
         details["new_accuracy"] = accuracy
         count = (~is_old).sum()
-        sentences.append(f"On {count:,} samples of the new classes, accuracy is {accuracy:.3f}.")
-    if not is_unseen:
-        sentences.append("Whether the earlier student trained on them cannot be known.")
+        value = f"{'' if is_unseen else 'at most '}{accuracy:.3f}"
+        sentences.append(f"On {count:,} samples of the new classes, accuracy is {value}.")
     return Notice(" ".join(sentences), code="comparison", **details)
 
 

@@ -7,7 +7,7 @@ from typing import TypedDict
 import numpy as np
 import scipy
 
-from fedkd._utils.arrays import AnyArray, Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, FloatArray, Int64Array
 from fedkd.metrics.bootstrap import make_bootstrap, paired_bootstrap_errors
 from fedkd.metrics.intervals import NORMAL_QUANTILE
 from fedkd.metrics.risk import (
@@ -21,8 +21,10 @@ from fedkd.metrics.scores import REGRESSION_METRICS, accuracy, expected_values, 
 OWN = "own"
 STUDENT = "student"
 PERSONALIZED = "personalized"
+RESTRICTED = "restricted"  # the student, if it may only answer with the site's own classes
 # The limitations of a site whose own model is no measure of its gain.
-KNOWS_TEST_SET = "teacher may know the test set"
+UNFAIR_TEST_SET = "only upper bounds"
+UNSCORED_TEACHER = "teacher not scored"
 WRONG_ORDER = "wrong class order"
 MIN_EVENTS = 5  # samples outside the largest class
 MIN_TEST_SAMPLES = 20  # or groups
@@ -149,6 +151,49 @@ def compare_on_site(
     for half_widths in (*errors.values(), *paired.values()):  # the rule of three
         half_widths["accuracy"] = max(half_widths["accuracy"], 3 / num_samples)
     return SiteComparison(num_samples, scores, errors, paired, count_errors=counts)
+
+
+def compare_hits(hits: Mapping[str, BoolArray], groups: Int64Array) -> SiteComparison:
+    """Compare models' accuracies on any samples, with intervals that allow for their groups.
+
+    Args:
+        hits: Whether each model is right, shape (num_samples,). Differences are taken from the
+            model "own", if there is one.
+        groups: The number of each sample's person, of the same shape.
+
+    Example:
+        >>> compare_hits({"own": np.arange(40) < 10}, np.arange(40)).scores
+        {'own': {'accuracy': 0.25}}
+    """
+    num_samples = len(groups)
+    if not num_samples:
+        return SiteComparison(0, limitation="no test data")
+    scores = {name: {"accuracy": float(values.mean())} for name, values in hits.items()}
+    people, index = np.unique(groups, return_inverse=True)
+    if len(people) < MIN_TEST_SAMPLES:
+        return SiteComparison(num_samples, scores, limitation="too few samples")
+
+    def half_width(values: Float64Array) -> dict[str, float]:
+        residuals = np.bincount(index, values - values.mean())
+        error = NORMAL_QUANTILE * float(np.linalg.norm(residuals))
+        return {"accuracy": max(error, 3) / num_samples}  # the rule of three
+
+    values = {name: own.astype(np.float64) for name, own in hits.items()}
+    errors = {name: half_width(own) for name, own in values.items()}
+    others = values.keys() - {OWN} if OWN in values else set()
+    paired = {name: half_width(values[name] - values[OWN]) for name in sorted(others)}
+    return SiteComparison(num_samples, scores, errors, paired)
+
+
+def restrict(probs: FloatArray, classes: BoolArray) -> Float64Array:
+    """Condition probabilities, shape (num_samples, num_classes), on the marked classes.
+
+    Example:
+        >>> restrict(np.array([[0.1, 0.3, 0.6]]), np.array([True, True, False])).round(2).tolist()
+        [[0.25, 0.75, 0.0]]
+    """
+    kept = probs.astype(np.float64).clip(np.finfo(np.float64).tiny) * classes
+    return np.asarray(kept / kept.sum(axis=1, keepdims=True))
 
 
 def find_count_error(

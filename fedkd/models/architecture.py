@@ -17,6 +17,13 @@ _TRAINING_KEYS = {
 _BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")
 _CODE_KEYS = ("estimator", "factory", "function")  # "module:function@tag", or a class's name
 _MAX_VALUE_LENGTH = 60
+_KINDS = {
+    "mlp": "MLP",
+    "cnn": "CNN",
+    "bow": "bag of words",
+    "encoder": "text encoder",
+    "backbone": "image encoder",
+}
 
 
 def has_same_architecture(teacher: ModelConfig, student: ModelConfig) -> bool:
@@ -134,6 +141,25 @@ def name_models(
         ]
         names.append(f"{model.model} ({', '.join(parts)})" if parts else model.model)
     return names
+
+
+def name_kind(model: ModelConfig) -> str:
+    """Name a model for a newcomer, without settings or paths.
+
+    Example:
+        >>> from fedkd.models.tabular.mlp import MLP
+        >>> name_kind(MLP(hidden_sizes=(8, 8)))
+        'MLP'
+    """
+    if not isinstance(model, TrainableModel | EstimatorModel):
+        return "already trained"
+    settings = _architecture(model)
+    for key in _CODE_KEYS:
+        if settings.get(key):
+            return _format_setting(key, settings[key])
+    if model.model == "cnn" and settings.get("channels") == []:
+        return _KINDS["mlp"]
+    return _KINDS.get(model.model, model.model)
 
 
 def _architecture(model: ModelConfig) -> dict[str, Any]:

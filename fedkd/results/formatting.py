@@ -18,8 +18,9 @@ _NO_VALUE = ("", DASH, "?", "∞")  # not measured, unknown, or the ε of a mode
 _MODEL_NAMES = {
     "centralized": "pooled data",
     "centralized+site": "pooled data + site",
-    "local-only": "each client alone",
-    "single-teacher": "each client alone",
+    "client-models": "personalized models",
+    "local-only": "each site alone",
+    "single-teacher": "each site alone",
     GENERATOR_BASELINE: "statistics alone",
     "statistics-alone": "statistics alone",  # a sweep's run that trains no teachers
     SERVER_MODEL: "server alone",

@@ -1,7 +1,6 @@
 """Copies and near copies stay on one side of a split, and under DP no row moves another."""
 
 from collections import Counter
-from itertools import product
 
 import numpy as np
 import pandas as pd
@@ -18,14 +17,9 @@ from fedkd.federation.splits import read_split_keys
 from fedkd.generators.perturbation import Perturbation
 from fedkd.pipeline.local_data import LocalData
 from tests.errors import codes
+from tests.made_up_texts import WORDS, made_up
 
-WORDS = np.array(["".join(letters) for letters in product("bdfgklmnps", "aeiou", "rtvxz", "aeiou")])
 SIGNATURE = " ".join(WORDS[:60])
-
-
-def made_up(count, length, seed=0):
-    rng = np.random.default_rng(seed)
-    return [" ".join(rng.choice(WORDS[60:], length, replace=False)) for _ in range(count)]
 
 
 def labeled(inputs, seed=0):
@@ -195,23 +189,6 @@ def test_under_dp_removing_a_row_changes_at_most_one_row_of_the_training_set(sam
 def test_under_dp_equal_table_rows_are_spread_over_both_sides():
     positions = draw_positions(labeled(np.zeros((1000, 1))), 0, "test")
     assert np.histogram(positions, 5, (0, 1))[0] == pytest.approx(200, abs=45)
-
-
-def test_under_dp_test_texts_with_a_near_copy_in_training_are_not_scored():
-    texts = made_up(400, 6)
-    holdout = hold_out(labeled([*texts, *(f"{text} again" for text in texts[:200])]), uses_dp=True)
-    (splits,) = holdout.sources
-    train, test = ({t.removesuffix(" again") for t in splits[n].text} for n in ("train", "test"))
-    assert len(test) > 30 and not train & test
-    (note,) = holdout.notices
-    assert note.code == "unscored_copies"
-    assert note.details["count"] == 600 - len(splits["train"]) - len(splits["test"])
-
-
-def test_under_dp_scores_that_omit_most_test_texts_get_a_warning():
-    texts = [f"{text} {suffix}" for text in made_up(100, 6) for suffix in ("a", "b", "c")]
-    (notice,) = hold_out(labeled([*texts, *made_up(20, 9)]), uses_dp=True).notices
-    assert notice.code == "duplicate_samples" and "They rest on the other" in notice
 
 
 def test_duplicates_are_a_warning_only_where_they_weaken_a_guarantee():

@@ -94,22 +94,13 @@ def test_unknown_values_are_reported_and_a_file_needs_training_rows():
         load(ROWS.assign(split="test"))
 
 
-@pytest.mark.parametrize(("uses_dp", "train", "test"), [(False, 30, 30), (True, 40, 40)])
-def test_given_test_set_shares_no_row_with_training(uses_dp, train, test):
-    """Under DP, a test row may not remove a training row, so it gives way itself."""
+@pytest.mark.parametrize(("uses_dp", "train"), [(False, 30), (True, 40)])
+def test_given_test_rows_leave_the_training_set_except_under_dp(uses_dp, train):
     ROWS[30:].to_csv("test.csv", index=False)
     corpus = load(ROWS[:40], uses_dp=uses_dp, source={"train": "rows.csv", "test": "test.csv"})
     assert corpus.splits["train"].text == tuple(ROWS.text[:train])
-    assert corpus.splits["test"].text == tuple(ROWS.text[test:])
-
-
-@pytest.mark.parametrize("uses_dp", [False, True])
-def test_given_test_set_keeps_its_near_copies_so_that_dp_is_scored_on_the_same_rows(uses_dp):
-    long = "why was my card declined when i tried to pay for the train ticket this morning"
-    rows = ROWS.assign(text=[long, *ROWS.text[1:-1], f"{long} again"])
-    rows[40:].to_csv("test.csv", index=False)
-    corpus = load(rows[:40], uses_dp=uses_dp, source={"train": "rows.csv", "test": "test.csv"})
-    assert corpus.splits["test"].text == tuple(rows.text[40:])
+    assert corpus.splits["test"].text == tuple(ROWS.text[30:])
+    assert sum(corpus.is_held_out) == 40 - train
 
 
 @pytest.mark.slow

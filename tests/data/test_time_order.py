@@ -168,17 +168,18 @@ def test_no_recording_is_in_two_folds_even_if_it_was_dealt_to_several_clients(tm
     [
         ({}, ["kept_together"]),
         ({"cv": 3}, ["kept_together"]),
-        ({"uses_dp": True}, ["ordered_samples"]),
-        ({"uses_dp": True, "cv": 3}, ["ordered_samples"]),
+        ({"uses_dp": True}, ["ordered"]),
+        ({"uses_dp": True, "cv": 3}, ["ordered"]),
         ({"uses_dp": True, "group_column": "episode"}, []),
         ({"group_column": "episode"}, []),
         ({"test_size": 0}, []),
         ({"has_test_file": True}, []),
     ],
 )
-def test_time_order_is_a_warning_only_under_dp(settings, expected, tmp_path):
-    found = codes(federation(tmp_path, **settings).warnings)
-    assert [code for code in found if code in ("kept_together", "ordered_samples")] == expected
+def test_time_series_is_split_sample_by_sample_only_under_dp(settings, expected, tmp_path):
+    data = federation(tmp_path, **settings)
+    found = [code for code in codes(data.warnings) if code == "kept_together"]
+    assert found + ["ordered"] * len(data.ordered_domains) == expected
 
 
 def test_a_client_validates_on_whole_recordings_but_still_counts_each_row_as_a_person():

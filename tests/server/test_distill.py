@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from fedkd.app.run.run_result import MAX_WARNINGS, run_warnings
+from fedkd.app.run.run_result import run_warnings
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.results.seed_warnings import MAX_WARNINGS, first_warnings
 from tests.end_to_end.small import run, small
 from tests.errors import codes
 
@@ -22,8 +23,9 @@ def test_untrained_student_triggers_warning(
     assert codes(run_warnings([folder])).count("student_untrained") == (not learns)
 
 
-def test_run_warnings_are_truncated(tmp_path: Path) -> None:
+def test_run_keeps_all_warnings_but_prints_the_first(tmp_path: Path) -> None:
     folder = RunDirectory(tmp_path)
     for index in range(2 * MAX_WARNINGS):
         folder.warn(f"Client {index} is offline.")
-    assert len(run_warnings([folder])) == MAX_WARNINGS + 1
+    warnings = run_warnings([folder])
+    assert (len(warnings), len(first_warnings(warnings))) == (2 * MAX_WARNINGS, MAX_WARNINGS + 1)

@@ -41,7 +41,7 @@ def export(
 
 def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: list[str]) -> None:
     from fedkd._utils.file_access import check_writable
-    from fedkd.app.run.job_export import SETTINGS_FILE, export_job
+    from fedkd.app.run.job_export import SETTINGS_FILE, describe_export, export_job
     from fedkd.federation.run_lookup import completed_seeds
 
     check_writable(target, is_dir=True)
@@ -62,7 +62,7 @@ def _export_job(folder: Path, target: Path, bounded: bool | None, overrides: lis
             other = ", since nothing else limits so few sites" if error.value else " or --unbounded"
             raise ArgumentError(f"Pass $key{other}.", key="--bounded") from None
         notices = export_job(run, target, bounded=answer[0] == "y", overrides=overrides)
-    typer.echo("\n".join(notices))
+    typer.echo(describe_export(target, notices))
     names = " ".join(run.read_manifest().clients)
     options = f"--server HOST --job {target / SETTINGS_FILE}"
     typer.echo(f"Next: fedkd deploy invite server {names} {options}")

@@ -55,7 +55,7 @@ def personalize(
     ] = None,
 ) -> None:
     """Adapt the student to one client and compare it with that client's own model, locally."""
-    from fedkd.app.deploy.students.personalize import find_client, personalize_client
+    from fedkd.app.deploy.students.personalize import describe_gain, find_client, personalize_client
     from fedkd.app.report.site_summary import summarize_sites
     from fedkd.app.report.sites_text import print_site
     from fedkd.app.report.terminal.table import print_notes
@@ -65,6 +65,7 @@ def personalize(
     result, comparison = personalize_client(files, target)
     sites = summarize_sites([comparison], result.class_names)
     assert sites is not None
+    print_notes(describe_gain(comparison, result.class_names), "")
     print_site(sites)
     if sites.is_continuous and files.test_target is None:
         print_notes("Errors are measured against the value of each sample's bin.")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, TypeGuard
 from fedkd._utils.user_code import short_name
 from fedkd.aggregation.weights import WEIGHTINGS
 from fedkd.app.prepare.coverage_check import check_federation
+from fedkd.app.prepare.fairness import keep_fair_tests
 from fedkd.app.prepare.folds import assign_client_folds
 from fedkd.app.prepare.forecast.client_policies import (
     ClientPolicies,
@@ -30,7 +31,6 @@ from fedkd.app.prepare.forecast.synthetic_queries import (
 from fedkd.app.prepare.parent import SavedParent, require_student
 from fedkd.app.prepare.parent_overlap import (
     Lineage,
-    describe_test_set,
     keep_test_samples,
     record_overlap,
 )
@@ -164,7 +164,7 @@ def split_data(scenario: Scenario, seed: int) -> FederatedData:
     plan = scenario.plan
     tables = plan.data, scenario.labels, scenario.clients
     parent = SavedParent.of(scenario, seed)
-    return split_federation(
+    federation = split_federation(
         *tables,
         seed,
         scenario.server,
@@ -172,6 +172,7 @@ def split_data(scenario: Scenario, seed: int) -> FederatedData:
         known_classes=parent.classes if parent else NO_CLASSES,
         history=Lineage(parent) if parent else None,
     )
+    return keep_fair_tests(scenario, federation, parent)
 
 
 def plan_update(scenario: AnyScenario) -> Scenario:
@@ -337,7 +338,6 @@ def _load_federation(
     warnings = (*federation.warnings, *check_columns(federation, scenario))
     if parent is not None:
         warnings = (*parent.drop_known_classes(warnings), *parent.check_guarantee(scenario))
-        warnings += tuple(describe_test_set(parent, scenario, federation))
     federation = replace(federation, warnings=warnings)
     return add_placeholders(federation, scenario) if scenario.plan.sampling else federation
 

@@ -8,9 +8,10 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd.app.scenario.compatibility import features, keys_ruling_out
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.samples import format_truncated
+from fedkd.data.samples import concat_datasets, format_truncated
+from fedkd.data.split.exposure import describe_exposure, find_seen
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
-from fedkd.data.split.independent import draw_positions, drop_leaked
+from fedkd.data.split.independent import draw_positions
 from fedkd.errors import DataError
 from fedkd.metrics.site_scores import find_limitation
 from fedkd.models.personalization.blend import assign_folds
@@ -62,9 +63,15 @@ def split_fold(data: FederatedData, fold: int, num_folds: int, seed: int) -> Fed
         test = client.train.select(np.flatnonzero(folds == fold)).for_scoring()
         keys = tuple(compress(client.fold_keys, folds == fold))
         clients.append(ClientDataset(client.name, train, test, test_keys=keys))
-    if data.uses_dp:
-        tests = drop_leaked([c.train for c in clients], [c.test for c in clients])
-        clients = [replace(client, test=test) for client, test in zip(clients, tests, strict=True)]
+    is_seen = np.zeros(sum(len(client.test) for client in clients), bool)
+    if data.uses_dp:  # Otherwise, the folds have kept copies together.
+        test = concat_datasets(client.test for client in clients)
+        is_seen = find_seen(test, [client.train for client in clients])
+    ends = np.cumsum([len(client.test) for client in clients])
+    for index, own in enumerate(np.split(is_seen, ends[:-1])):
+        test = clients[index].test
+        exposure = describe_exposure(test, np.ones_like(own), own, data.ordered_domains)
+        clients[index] = replace(clients[index], exposure=exposure)
     return replace(data, clients=tuple(clients))
 
 

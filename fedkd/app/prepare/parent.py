@@ -17,6 +17,7 @@ import numpy as np
 
 from fedkd._utils.files import read_text_or_none
 from fedkd.app.infer.inheritance import Inheritance
+from fedkd.app.prepare.parent_origin import find_origin
 from fedkd.app.report.model_cards import describe_ancestor, describe_saved_ancestor
 from fedkd.app.report.replay_samples import read_replay_samples, run_samples
 from fedkd.app.scenario.config import AnyScenario, Scenario
@@ -44,7 +45,7 @@ from fedkd.models.serialization import README_FILE, read_metadata
 from fedkd.results.seed_result import read_result
 from fedkd.students.parent.experience import Experience, noise_of, run_noise
 
-_CARD_SIZES = re.compile(r"^- (\d+) clients? with ([\d,]+) private samples", re.MULTILINE)
+_CARD_SIZES = re.compile(r"^- (\d+) (?:site|client)s? with ([\d,]+) private samples", re.MULTILINE)
 _FEW_SAMPLES = ("empty_class", "rare_classes")
 _OMIT = "or train afresh without a parent."
 
@@ -55,9 +56,11 @@ class SavedParent:
 
     Attributes:
         student: Its directory.
+        output_dir: Where to look for its run, if it is a saved copy.
     """
 
     student: Path
+    output_dir: Path | None = None
 
     @classmethod
     def at(cls, path: str, seed: int = -1) -> Self:
@@ -68,12 +71,27 @@ class SavedParent:
     @classmethod
     def of(cls, scenario: AnyScenario, seed: int) -> Self | None:
         """Return the parent of a simulation's seed, if it has one."""
-        return None if scenario.run.parent is None else cls.at(scenario.run.parent, seed)
+        if scenario.run.parent is None:
+            return None
+        output_dir = Path(scenario.run.output_dir).absolute()
+        return replace(cls.at(scenario.run.parent, seed), output_dir=output_dir)
 
     @cached_property
     def run(self) -> RunDirectory | None:
         """The finished run that has trained the student, unless it was saved elsewhere."""
         return find_run(self.student)
+
+    @cached_property
+    def origin(self) -> RunDirectory | None:
+        """The run that says which samples it has seen: its own, or the one it was saved from."""
+        if self.run is not None or self.output_dir is None:
+            return self.run
+        return find_origin(self.student, self.output_dir)
+
+    @property
+    def has_upper_bounds(self) -> bool:
+        """Whether that run had too few fair test samples."""
+        return bool(self.origin and read_result(self.origin).upper_bound)
 
     @property
     def name(self) -> str:

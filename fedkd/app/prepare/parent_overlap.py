@@ -10,7 +10,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
-from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -19,22 +18,22 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd._utils.files import read_arrays, read_json_or_none, write_arrays, write_json
 from fedkd.app.prepare.parent import SavedParent
-from fedkd.app.scenario.config import Scenario
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
-from fedkd.data.split.holdout import NEW, NO_UNSEEN_SAMPLES, SEEN, TESTED
+from fedkd.data.split.holdout import NEW, SEEN, TESTED
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.storage import fingerprint
 from fedkd.data.types.table import TableRows, to_data_schema
-from fedkd.errors import DataError, FedkdError, Notice
+from fedkd.data.types.text import TextPairs, Texts
+from fedkd.errors import FedkdError
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.splits import EARLIER_SPLIT_FILE
+from fedkd.results.seed_warnings import UPPER_BOUND, warning_code
 from fedkd.students.parent.columns import conform
 
 _FILE = "ancestors.json"  # in the directory of the simulated clients, which is private
 _KINDS = ("used", "trained", "tested")  # "used" is for training or validation.
-MIN_TEST_SAMPLES = 50  # With fewer, an accuracy's margin of error can exceed 0.14.
 
 
 @dataclass(frozen=True)
@@ -93,7 +92,7 @@ class Lineage:
         }
         if not emptied:
             return
-        run = self.parent.run
+        run = self.parent.origin
         assert run is not None, "its generations are known"
         earlier = [Samples.read(file).inputs for file in run.clients.glob("*/private.jsonl")]
         for names in sorted(emptied - {_empty_columns(rows, spec) for rows in earlier}):
@@ -109,22 +108,18 @@ class Lineage:
         pasts = self(_datasets(clients))
         return None if pasts is None else sum(int(np.sum(past != SEEN)) for past in pasts)
 
-    def without_seen_tests(self, fold: FederatedData) -> FederatedData:
-        """Leave the samples that an earlier student has seen out of a fold's scores."""
-        if (pasts := self(_datasets(fold.clients))) is None:
-            return fold
-        clients = [
-            replace(
-                client,
-                test=client.test.select(np.flatnonzero(past != SEEN)),
-                test_keys=tuple(compress(client.test_keys, past != SEEN)),
-            )
-            for client, past in zip(fold.clients, pasts[len(fold.clients) :], strict=True)
-        ]
-        if not any(len(client.test) for client in clients):
-            message = "An earlier student has trained on all samples of one of the folds of $key."
-            raise DataError(message, key="data.cv", code=NO_UNSEEN_SAMPLES, hint="Omit it.")
-        return replace(fold, clients=tuple(clients))
+    def texts_beyond(self, datasets: Sequence[Samples]) -> list[Samples]:
+        """Return the texts that the parent has trained on and that these datasets lack."""
+        run = self.parent.origin
+        if run is None or not isinstance(datasets[0].inputs, Texts | TextPairs):
+            return []
+        own = {key for data in datasets for key in data.inputs.duplicate_keys()}
+        parts = []
+        for file in sorted(run.clients.glob("*/private.jsonl")):
+            data = Samples.read(file)
+            rows = [i for i, key in enumerate(data.inputs.duplicate_keys()) if key not in own]
+            parts += [data.select(rows)] if rows else []
+        return parts
 
 
 def _empty_columns(rows: Inputs, spec: InputSpec) -> tuple[str, ...]:
@@ -136,33 +131,6 @@ def _empty_columns(rows: Inputs, spec: InputSpec) -> tuple[str, ...]:
 
 def _datasets(clients: Sequence[ClientDataset]) -> list[Samples]:
     return [*(client.train for client in clients), *(client.test for client in clients)]
-
-
-def describe_test_set(
-    parent: SavedParent, scenario: Scenario, federation: FederatedData
-) -> Iterator[Notice]:
-    """Say if an update has few samples to be scored on, or cannot tell which ones those are."""
-    if not scenario.plan.has_client_data:
-        return
-    num_unseen = Lineage(parent).count_unseen(federation.clients)
-    num_samples = sum(map(len, _datasets(federation.clients)))
-    num_test = sum(len(client.test) for client in federation.clients)
-    if num_unseen is None and scenario.data.has_test_scores:
-        text = (
-            "The rows that the parent trained on are unknown. If the sites have any of them, the "
-            "scores are too high. Pass the parent's result or run, or a test set of later rows."
-        )
-        yield Notice(text, code="unknown_parent_rows", shareable=True)
-    elif num_unseen is not None and num_unseen < num_samples:
-        count = num_test if scenario.data.has_test_set else num_unseen
-        if count < MIN_TEST_SAMPLES:
-            outcome = f"rest on only {count}" if scenario.data.has_test_scores else "are omitted"
-            text = (
-                f"An earlier student has trained on {num_samples - num_unseen:,} of the "
-                f"{num_samples:,} samples, which cannot be tested on. The test scores {outcome}. "
-                "Score the student on later samples."
-            )
-            yield Notice(text, code="few_unseen_samples", shareable=True, count=count)
 
 
 def record_overlap(
@@ -189,6 +157,8 @@ def keep_test_samples(parent: SavedParent, federation: FederatedData, run: RunDi
     spec = InputSpec.of(own[0].inputs)
     if not run.parent_overlap.is_file() or len(spec.columns) > len(parent.spec.columns):
         return  # They cannot be recognized, or would lack a column.
+    if parent.has_upper_bounds and UPPER_BOUND not in map(warning_code, federation.warnings):
+        return  # They would be the only samples that are not fair.
     keys = {key for data in own for key in data.inputs.content_keys()}
     people = {person for data in own for person in data.group}
     classes = np.array([federation.class_names.index(name) for name in parent.class_names])
@@ -208,7 +178,7 @@ def keep_test_samples(parent: SavedParent, federation: FederatedData, run: RunDi
 
 def _unseen_test_sets(parent: SavedParent) -> Iterator[Samples]:
     """Yield the test samples of a simulated parent's run on which no ancestor has trained."""
-    run = parent.run
+    run = parent.origin
     assert run is not None
     has_mask = run.parent_overlap.is_file()
     is_seen = read_arrays(run.parent_overlap)["test"].astype(bool) if has_mask else None
@@ -231,7 +201,7 @@ def _describe_generations(
     parent: SavedParent, *, finds_validation: bool
 ) -> list[dict[str, Any]] | None:
     """Return the inputs and samples of each earlier student, or None if any are unknown."""
-    run = parent.run
+    run = parent.origin
     if run is None or not any(run.clients.glob("*/private.jsonl")):
         return None
     earlier = read_json_or_none(run.clients / _FILE) if run.parent_student.is_dir() else []
@@ -245,7 +215,7 @@ def _describe_generation(
     parent: SavedParent, spec: InputSpec, *, finds_validation: bool
 ) -> dict[str, Any]:
     """Return the hashes of a parent's own samples by their kind of use, as ``spec`` reads them."""
-    run = parent.run
+    run = parent.origin
     assert run is not None
     files = sorted(run.clients.glob("*/private.jsonl"))
     found: dict[str, set[str]] = {kind: set() for kind in _KINDS}

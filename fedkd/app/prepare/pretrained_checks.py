@@ -9,7 +9,6 @@ import numpy as np
 
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.readers.sources import resolve_sources
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.federated_data import FederatedData
@@ -20,7 +19,6 @@ from fedkd.models.completeness import check_complete
 from fedkd.models.serialization import read_metadata
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
 from fedkd.models.teachers.class_order import find_better_order
-from fedkd.results.seed_warnings import MAY_KNOW_TEST_SET
 
 MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its data
 NUM_SCORED_SAMPLES = 200  # per client, divided among its classes, to check the class order
@@ -35,10 +33,7 @@ def check_pretrained_clients(
     Raises:
         ModelError: If clients send statistics, but none of them reports a size.
     """
-    return [
-        *_check_reported_sizes(scenario, federation, teachers),
-        *_check_test_leakage(scenario, federation, teachers),
-    ]
+    return list(_check_reported_sizes(scenario, federation, teachers))
 
 
 def _check_reported_sizes(
@@ -76,24 +71,6 @@ def _check_reported_sizes(
                 f"{assumed:,}. Set `teacher.num_train_samples = {size}` for this client."
             )
             yield Notice(text, code="wrong_reported_size", shareable=True, client=name)
-
-
-def _check_test_leakage(
-    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
-) -> Iterator[Notice]:
-    """Warn if the test set is held out from files that pretrained classifiers may have seen."""
-    pairs = zip(federation.clients, teachers, strict=True)
-    names = [c.name for c, teacher in pairs if isinstance(teacher, PretrainedTeacher)]
-    if not (names and scenario.data.has_test_scores):
-        return
-    splits = (source.files for source in resolve_sources(scenario.data.source))
-    if any("train" in files and "test" not in files for files in splits):
-        text = (
-            "The test set is held out from `data.source`. If the pretrained teachers of "
-            f"{format_truncated(names)} were trained on that data, all scores are too high, so "
-            "no gain over those teachers is reported. Give each site a separate test split."
-        )
-        yield Notice(text, code=MAY_KNOW_TEST_SET, shareable=True, clients=names)
 
 
 def check_class_order(

@@ -10,6 +10,7 @@ from fedkd.federation.ancestors import (
     read_lineage,
     unprotected_clients,
 )
+from fedkd.federation.privacy.allow_list import DEFAULTS, SHARE_LEVELS
 from fedkd.federation.privacy.budget_split import BudgetSplit
 from fedkd.federation.privacy.description import (
     SEEDED_NOISE,
@@ -33,11 +34,18 @@ DRAFTED_SCHEMA = Notice(
     code="schema_from_private_rows",
 )
 PROBABILITIES_LEAK = Notice(
-    "Probabilities are no privacy guarantee. They can reveal a client’s classes and, in rounds, as "
+    "Probabilities are no privacy guarantee. They can reveal a site’s classes and, in rounds, as "
     "much as a model update.",
     code="probabilities_leak",
 )
 
+# The kind of release behind the entries of `privacy.allow` whose names do not say it.
+_KINDS = {
+    **dict.fromkeys(SHARE_LEVELS["embeddings"], "embeddings"),
+    **dict.fromkeys(SHARE_LEVELS["probabilities"], "probabilities"),
+    **dict.fromkeys(("anchored_rounds", "test_predictions"), "probabilities"),
+    "validation": "validation losses",
+}
 # The mechanism, and any protocol that another setting has selected in place of the default.
 _SHOWN_CHOICES = (
     "privacy.",
@@ -60,8 +68,8 @@ def describe_leakage(results: Sequence[SeedResult]) -> tuple[str, ...]:
     )
     return (
         describe_privacy(results),
-        *(f"What left the clients: {text}." for text in sent),
-        *(f"Allowed releases: {text}." for text in filter(None, [describe_allowed(first)])),
+        *(f"What left the sites: {text}." for text in sent),
+        *(f"Allowed: {text}." for text in filter(None, [describe_allowed(first)])),
         *([PROBABILITIES_LEAK] if has_exact_probabilities else []),
         *describe_caveats(results),
     )
@@ -76,9 +84,17 @@ def describe_privacy(results: Sequence[SeedResult]) -> str:
 
 
 def describe_allowed(result: SeedResult) -> str:
-    """List the entries of the run's ``privacy.allow``, or return "" if it is unset."""
+    """Say in plain words what the run's ``privacy.allow`` permits, or return "" if it is unset."""
     privacy = read_scenario_values(result.folder.scenario).get("privacy", {})
-    return ", ".join(privacy.get("allow", ()))
+    entries = privacy.get("allow", ())
+    if not entries:
+        return ""
+    if DEFAULTS in entries:
+        excluded = [entry[1:].replace("_", " ") for entry in entries if entry.startswith("-")]
+        return f"everything but {join_words(excluded)}" if excluded else "everything"
+    included = (entry for entry in entries if entry[0] != "-" and f"-{entry}" not in entries)
+    kinds = dict.fromkeys(_KINDS.get(entry, entry.replace("_", " ")) for entry in included)
+    return f"{join_words(kinds)} only"
 
 
 def describe_guarantee(results: Sequence[SeedResult]) -> str:
@@ -93,7 +109,7 @@ def describe_guarantee(results: Sequence[SeedResult]) -> str:
         return f"seeded noise for {guarantee.unit}-level differential privacy (nominal {budget})"
     coverage = {
         "record": ", which does not cover a person with several records",
-        "person": ", which covers all of a person's records at one client",
+        "person": ", which covers all of a person's records at one site",
     }.get(guarantee.unit, "")
     return f"{guarantee.unit}-level differential privacy ({budget}){coverage}"
 
@@ -142,11 +158,11 @@ def describe_sent(results: Sequence[SeedResult]) -> Iterator[str]:
         rows = f"for {join_words(names)}, " if len(groups) > 1 else ""
         ledger = results[0].experiment(names[0]).folder.records("ledger")
         classes = ", classes" if any("classes" in (e.get("arrays") or ()) for e in ledger) else ""
-        yield f"{rows}{contents} ({size}); each client’s name, size{classes} and model type"
+        yield f"{rows}{contents} ({size}); each site’s name, size{classes} and model type"
 
 
 def _describe_ancestors(result: SeedResult) -> list[str]:
-    """Name the earlier jobs that the guarantee includes, and compare the students."""
+    """Name the earlier jobs that the guarantee includes."""
     ancestors = read_ancestors(result.folder)
     if not ancestors:
         return []
@@ -156,7 +172,7 @@ def _describe_ancestors(result: SeedResult) -> list[str]:
     if own.weakest().unit and unprotected_clients(earlier):
         text += " Some of them had no DP, which voids this run's guarantee for the student."
     caveats = dict.fromkeys(caveat for ancestor in ancestors for caveat in ancestor.caveats)
-    return [Notice(text, code="ancestors"), *caveats, result.comparison]
+    return [Notice(text, code="ancestors"), *caveats]
 
 
 def describe_choices(results: Sequence[SeedResult]) -> Iterator[str]:
@@ -181,8 +197,8 @@ def describe_scope(results: Sequence[SeedResult]) -> Notice | None:
     if any(has_seeded_noise(result.folder) for result in results):
         return Notice(f"This report describes a simulation. {sources}", code=SEEDED_NOISE.code)
     text = (
-        f"ε does not cover this report of a simulation. {sources} ε covers only what the clients "
-        "sent, and not the names of classes, columns and clients, a drafted schema, settings "
+        f"ε does not cover this report of a simulation. {sources} ε covers only what the sites "
+        "sent, and not the names of classes, columns and sites, a drafted schema, settings "
         "inferred from the data, or choices made by comparing runs."
     )
     return Notice(text, code="report_outside_epsilon")
@@ -219,7 +235,7 @@ def describe_audit(results: Sequence[SeedResult]) -> tuple[str, ...]:
         baseline_tv = fmean(min(m["uniform_tv"], m["constant_tv"]) for m in estimates)
         verdict = "better than" if attack_tv < baseline_tv else "no better than"
         sentences.append(
-            f"A client’s class distribution can be inferred to within {attack_tv:.2f} in total "
+            f"A site’s class distribution can be inferred to within {attack_tv:.2f} in total "
             f"variation, {verdict} without its predictions ({baseline_tv:.2f})."
         )
     return tuple(sentences)

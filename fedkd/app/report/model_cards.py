@@ -17,6 +17,8 @@ from fedkd.app.report.parts import render_template
 from fedkd.app.report.replay_samples import write_replay_samples
 from fedkd.app.report.sites_text import describe_folds
 from fedkd.app.report.summary import Summary
+from fedkd.app.report.summary_text import run_verdict
+from fedkd.app.report.verdict import BOUND_CAPTION
 from fedkd.app.scenario.parent_settings import (
     HAS_REAL_QUERIES,
     write_parent_settings,
@@ -57,7 +59,7 @@ _DESCRIPTIONS = {
     "image_format": f"{SPEC_FILE} lists a size, channels or pixel range from private images.",
     "words": "It was trained on words from private texts, including rare ones. A tokenizer may "
     "list them, and a bag of words has their hashes, against which any word can be tested.",
-    "vocabulary": "Its vocabulary lists words from the clients' documents.",
+    "vocabulary": "Its vocabulary lists words from the sites' documents.",
     "path": f"{METADATA_FILE} has the local path of its pretrained encoder.",
 }
 HUB_PREFIX = "hub:"
@@ -68,7 +70,6 @@ GAUSSIAN_KEY = "gaussian_noise"  # Likewise: whether all noise behind the guaran
 DISCLOSED_KEY = "disclosed_samples"  # Likewise: the number of training samples treated as public.
 PRIVATE_VALUES_KEY = "private_values"  # Likewise: the kinds of them in the student's other files.
 _MAX_NAMED_CLIENTS = 30
-_SCORE_CODES = ("duplicate_samples", "ordered_samples")  # warnings that the scores mislead
 _SIMULATION_CAVEAT = (
     "ε does not cover a simulation's class names, or its test metrics and sample counts on this "
     "card."
@@ -116,6 +117,7 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
             metrics = by_method.get(key, {})
             is_evaluated_by_clients = key == result.client_evaluation.get("method")
             lead = federated_headline([result]) if is_evaluated_by_clients else ()
+            is_judged = summary.upper_bound or key == summary.students[0].name
             student = result.folder.student(key)
             worst_epsilon = epsilon_under_collusion(lineage)
             caveats = _caveats(result, student, worst_epsilon, is_private=is_private)
@@ -134,9 +136,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                     "lead": lead,
                     "folds": list(describe_folds([result])) if result.num_folds else [],
                     "metrics": metrics,
-                    "caveats": [
-                        text for text, code in result.warning_codes.items() if code in _SCORE_CODES
-                    ],
+                    "verdict": run_verdict(summary) if is_judged else (),
+                    "bound": BOUND_CAPTION if summary.upper_bound else "",
                 },
                 "Privacy": {
                     "totals": totals,
@@ -150,7 +151,8 @@ def write_model_cards(results: Sequence[SeedResult], summary: Summary) -> None:
                 "Private values": {"found": private_values.values()},
             }
             sections = {name: render(section=name, **values[name]).strip() for name in values}
-            metadata = card_metadata(results[index], sources, metrics, index)
+            published = {} if summary.upper_bound else metrics
+            metadata = card_metadata(results[index], sources, published, index)
             # None removes a guarantee that the ledger no longer supports.
             stated = privacy_metadata(lineage) if totals and not has_seeded_noise else {}
             metadata[PRIVACY_KEY] = stated or None

@@ -90,7 +90,9 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
     """
     metric = next(iter(overview_metrics(summary)))
     rows = [row for row in compared_rows(results, summary) if row.metrics[metric].interval]
-    is_comparison = sum(not row.is_control for row in rows) > 1
+    is_bound = bool(summary.upper_bound) and not results[0].num_held_out
+    is_comparison = sum(not row.is_control for row in rows) > 1 and not is_bound
+    sites = summary.sites and (summary.sites.all_classes or summary.sites)
     sentence, *caveats = (
         *federated_headline(results),
         *(comparison_headline(summary, rows) if is_comparison else headline(summary)),
@@ -100,13 +102,13 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
     curve = None
     if is_comparison:
         plots += filter(None, [_model_scores(results, summary, rows)])
-        if summary.sites and summary.sites.mean.gains:
-            title = f"Each site’s gain with {summary.students[0].name}"
-            plots.append(replace(site_gains(summary.sites), title=title))
-    elif not results[0].num_held_out:
+        if sites and sites.mean.gains:
+            plot = site_gains(sites)
+            plots.append(replace(plot, title=f"{plot.title} with {summary.students[0].name}"))
+    elif not (results[0].num_held_out or is_bound):
         curve = learning_curve(results, summary)
-        if summary.sites and summary.sites.mean.gains:
-            plots.append(site_gains(summary.sites))
+        if sites and sites.mean.gains:
+            plots.append(site_gains(sites))
         if not (plots and curve):
             plots += filter(None, [_model_scores(results, summary, summary.students[:1])])
     return render_template(
@@ -137,7 +139,8 @@ def site_gains(sites: SiteSummary) -> ForestPlot:
         f"{change} when a site replaces its own model with the shared student. "
         "Further right is better. A 95% interval that crosses zero may be chance."
     )
-    return ForestPlot("Each site’s gain", [*map(estimate, sites.rows), mean], caption, True)
+    title = "Each site’s gain on all classes" if sites.shares_samples else "Each site’s gain"
+    return ForestPlot(title, [*map(estimate, sites.rows), mean], caption, True)
 
 
 def learning_curve(results: Sequence[SeedResult], summary: Summary) -> LearningCurve | None:

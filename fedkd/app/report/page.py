@@ -20,6 +20,7 @@ from fedkd.app.report.layout import describe_seeds, render_page, write_page
 from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_rows, score_cell
 from fedkd.app.report.model_cards import source_names, write_model_cards
 from fedkd.app.report.opening import opening_html
+from fedkd.app.report.result_warnings import result_warnings
 from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.sections.audit import audit_section
 from fedkd.app.report.sections.calibration import calibration_section, predictions_to_plot
@@ -30,6 +31,7 @@ from fedkd.app.report.sections.rounds import rounds_section
 from fedkd.app.report.sections.scores import measured_metrics, scores_section
 from fedkd.app.report.sections.site_gains import sites_section
 from fedkd.app.report.sections.teachers import teachers_section
+from fedkd.app.report.sections.update import update_section
 from fedkd.app.report.summary import (
     METRIC_SPECS,
     REGRESSION_SPECS,
@@ -41,7 +43,6 @@ from fedkd.app.report.summary import (
     write_summary,
 )
 from fedkd.app.report.summary_text import (
-    describe_outliers,
     overview_table,
 )
 from fedkd.app.scenario.sharing import PathMask
@@ -87,7 +88,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         title=summary.scenario,
         client_evaluation=client_evaluation_section(results),
         opening=opening_html(results, summary),
-        findings=describe_outliers(results),
+        findings=result_warnings(results, summary),
         facts=_facts(results),
         summary=summary,
         geometry=draw_labels(labels) if labels and has_costs else None,
@@ -95,6 +96,7 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         seconds=draw_stage_times(results),
         teachers=teachers_section(results, summary, has_costs=has_costs),
         scores=scores_section(summary),
+        update=update_section(results),
     )
     if results[0].num_held_out:
         return render(
@@ -152,7 +154,7 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
         ("Data", shorten(", ".join(named), _MAX_FACT_WIDTH)),
         ("Student", _describe_model(scenario.get("student", {}))),
         describe_seeds(results),
-        ("Clients", str(len(first.clients))),
+        ("Sites", str(len(first.clients))),
         *((name, f"{size:,}") for name, size in sizes.items() if size),
         ("Classes", str(len(first.class_names))),
         (f"Training time{' per seed' * (len(results) > 1)}{scope}", time),

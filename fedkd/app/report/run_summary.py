@@ -8,7 +8,6 @@ import math
 from collections.abc import Iterator, Sequence
 
 from fedkd.app.report.algorithm_table import build_table, format_comparison
-from fedkd.app.report.charts.clients import has_equal_costs
 from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.leakage import (
     describe_allowed,
@@ -17,16 +16,13 @@ from fedkd.app.report.leakage import (
     describe_sent,
     describe_source,
 )
-from fedkd.app.report.sections.teachers import describe_rows, describe_teacher_models
+from fedkd.app.report.sections.teachers import describe_rows, summarize_teachers
 from fedkd.app.report.sites_text import (
     describe_folds,
-    describe_miscalibration,
     format_sites,
-    site_headline,
 )
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
-    MAX_TEACHERS,
     MEAN_BASELINE,
     OWN_ACCURACY,
     SHARED_BASELINES,
@@ -35,14 +31,14 @@ from fedkd.app.report.summary import (
     compares_algorithms,
 )
 from fedkd.app.report.summary_text import (
-    describe_loss_to_alone,
-    describe_outliers,
     local_baseline,
     overview_metrics,
+    run_verdict,
     with_directions,
 )
 from fedkd.app.report.terminal.table import format_field, format_table
 from fedkd.app.report.topics.topic_summary import format_topics
+from fedkd.app.report.verdict import BOUND_CAPTION
 from fedkd.calibration.validation import VALIDATION_FRACTION
 from fedkd.data.samples import format_truncated
 from fedkd.results.formatting import (
@@ -57,14 +53,18 @@ from fedkd.results.seed_result import (
     SeedResult,
     client_places,
     kept_round,
-    load_labels,
 )
-from fedkd.results.seed_warnings import describe_shortfall, one_per_code, warning_code
+from fedkd.results.seed_warnings import (
+    UPPER_BOUND_CODES,
+    describe_shortfall,
+    first_warnings,
+    one_per_code,
+    warning_code,
+)
 
-ECE_WARNING_THRESHOLD = 0.1
 MAX_UPDATE_ROWS = 23  # ten sites and their total with old and new classes, and the earlier sites
 MAX_PLACES = 4  # pairs of a host and a device
-_ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a client’s own"}
+_ACCURACY_COLUMNS = {"accuracy": "all test data", OWN_ACCURACY: "a site’s own"}
 
 
 def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Sequence[str]) -> str:
@@ -73,43 +73,38 @@ def format_summary(results: Sequence[SeedResult], summary: Summary, warnings: Se
     Args:
         results: The result of each seed.
         summary: Their metrics, aggregated over the seeds.
-        warnings: The run's warnings. Those about missing clients or rounds open the summary,
+        warnings: All of the run's warnings. Those about missing clients or rounds open the summary,
             because they qualify every score.
     """
     shortfall = describe_shortfall({"": warnings})
+    verdict = " ".join(run_verdict(summary))
     others = [text for text in warnings if text not in shortfall]
-    verdict, *doubts = site_headline(summary.sites) if summary.sites else ("",)
-    others += [*doubts, *describe_outliers(results)]
-    # The warning about the sites already says not to rely on the student's probabilities.
-    if not {"sites_need_personalization", "site_calibration"} & set(map(warning_code, others)):
-        others += _describe_calibration(summary, results[0])
-    is_update = results[0].folder.parent_student.is_dir()
-    losses = describe_loss_to_alone(
-        summary, others, is_masked=results[0].is_masked, is_update=is_update
-    )
+    if verdict:  # It is then the verdict.
+        others = [text for text in others if warning_code(text) not in UPPER_BOUND_CODES]
     if summary.sites or local_baseline(summary):  # The result replaces its forecast.
         others = [text for text in others if warning_code(text) != "low_signal"]
     guarantee, *caveats = _describe_privacy(results, summary)
     fields = [
-        ("Verdict", verdict),
         ("Scores", " ".join(_describe_scores(results, summary))),
         ("Update", results[0].comparison),
         ("Rows", _describe_seen_rows(results[0])),
         ("Rounds", " or ".join(dict.fromkeys(_describe_rounds(results)))),
-        *(("Teachers", text) for text in describe_teacher_models(results[0])[:MAX_TEACHERS]),
-        *_describe_students(results, summary),
-        ("Targets", " ".join(describe_source(results[0]))),
+        ("Teachers", summarize_teachers(results[0])),
+        ("Method", " ".join(_describe_methods(results, summary))),
         ("Ray", _describe_placement(results)),
         *(("Sent", text) for text in describe_sent(results)),
         ("Allowed", describe_allowed(results[0])),
         ("Privacy", guarantee),
-        *((" ", text) for text in caveats if text != results[0].comparison),
-        *(("Warning", text) for text in (*losses, *one_per_code(others))),
+        *((" ", text) for text in caveats),
+        *(("Warning", text) for text in one_per_code(first_warnings(others))),
     ]
+    tables = filter(None, (*_tables(results, summary), _format_update(results)))
+    is_bound = summary.upper_bound and summary.primary_metric != "agreement"
+    caption = f"{BOUND_CAPTION}\n" if is_bound else ""
     blocks = [
         "\n".join(format_field("Warning", f"Less than planned: {text}") for text in shortfall),
-        *_tables(results, summary),
-        _format_update(results),
+        format_field("Verdict", verdict),
+        *(caption + block for table in tables for block in table.split("\n\n")),
         "\n".join(format_field(title, text) for title, text in fields if text),
     ]
     return "\n\n".join(filter(None, blocks))
@@ -186,7 +181,7 @@ def _rows(summary: Summary) -> dict[str, SummaryRow]:
     elif summary.primary_metric == "agreement":
         references = [MAJORITY_BASELINE]
         alone = None  # The teachers are what the student is scored against.
-    elif summary.sites and not summary.sites.own_classes:
+    elif summary.sites:
         alone = None  # The table of sites scores each one's own model where it would be used.
     rows = filter(None, (alone, *methods, *map(summary.row, references)))
     return {row.label: row for row in rows}
@@ -204,9 +199,10 @@ def _describe_scores(results: Sequence[SeedResult], summary: Summary) -> Iterato
     if len(results) > 1:
         yield f"Mean ± standard deviation over {len(results)} seeds."
     score = summary.students[0].metrics[summary.primary_metric].interval
-    if score and score.bootstrap_error and not summary.sites:
+    if score and score.bootstrap_error and not (summary.sites or summary.upper_bound):
         noun = summary.titles[summary.primary_metric].noun
         yield f"The margin of error (95%) in {noun} is ± {format_number(score.bootstrap_error)}."
+    yield from filter(None, [results[0].unfair_samples])
     yield from describe_folds(results)
 
 
@@ -227,7 +223,7 @@ def _describe_seen_rows(result: SeedResult) -> str:
     validation = used * VALIDATION_FRACTION if is_validated else 0.0
     shares = {"testing": 1 - num_train / total, "validation": validation}
     held_out = [f"{share:.0%} for {purpose}" for purpose, share in shares.items() if share]
-    text = f"The student learned from {used - validation:.0%} of the clients’ {total:,} rows."
+    text = f"The student learned from {used - validation:.0%} of the sites’ {total:,} rows."
     return f"{text} Held out: {join_words(held_out)}." if held_out else text
 
 
@@ -243,21 +239,12 @@ def _describe_rounds(results: Sequence[SeedResult]) -> Iterator[str]:
             yield str(result.num_rounds)
 
 
-def _describe_students(
-    results: Sequence[SeedResult], summary: Summary
-) -> Iterator[tuple[str, str]]:
-    """Say what has shaped the students that are shown by name, since a name tells only a part."""
+def _describe_methods(results: Sequence[SeedResult], summary: Summary) -> Iterator[str]:
+    """Say what the students learned from, and that a method's name tells only a part."""
+    yield from describe_source(results[0])
     named = {row.name for row in summary.students if not row.is_only_student}
-    rows = {name: texts for name, texts in describe_rows(results).items() if name in named}
-    labels = load_labels(results) if rows else None
-    titles = ("Targets", "Solver") if labels and not has_equal_costs(labels) else ("Targets",)
-    for column, title in enumerate(titles):
-        names_by_text: dict[str, list[str]] = {}
-        for name, texts in rows.items():
-            names_by_text.setdefault(texts[column], []).append(name)
-        names_by_text.pop("", None)
-        for text, names in names_by_text.items():
-            yield title, f"{', '.join(names)}: {text}"
+    if named & describe_rows(results).keys():
+        yield "The report lists how each student’s teachers were weighted and corrected."
 
 
 def _describe_placement(results: Sequence[SeedResult]) -> str:
@@ -283,20 +270,3 @@ def _describe_privacy(results: Sequence[SeedResult], summary: Summary) -> Iterat
     if math.isfinite(student.epsilon) and summary.sites:
         yield "A site’s own and personalized models have no guarantee, and must stay there."
     yield from describe_caveats(results)
-
-
-def _describe_calibration(summary: Summary, result: SeedResult) -> Iterator[str]:
-    """Warn if the probabilities of the first student, or of its personalized models, are off."""
-    stats = summary.students[0].metrics.get("ece")
-    ece = stats.interval if stats else None
-    # Small test sets inflate the ECE by chance. The bootstrap misses that if a handful of samples
-    # are all correct, so allow at least the 95% margin of an accuracy.
-    num_test = sum(client.get("num_test", 0) for client in result.clients.values())
-    margin = num_test**-0.5 if num_test and not result.num_folds else 0.0
-    if ece and ece.mean - max(ece.bootstrap_error or 0.0, margin) >= ECE_WARNING_THRESHOLD:
-        yield (
-            f"The student is miscalibrated (ECE {ece.mean:.3f}). "
-            "Run `fedkd calibrate` on labeled data."
-        )
-    if summary.sites:
-        yield from describe_miscalibration(summary.sites)

@@ -3,13 +3,13 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import compress
+from functools import partial
 from statistics import fmean, stdev
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal
 
 from fedkd.metrics.intervals import NORMAL_QUANTILE, Interval
 from fedkd.metrics.scores import REGRESSION_METRICS
-from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT, CountError
+from fedkd.metrics.site_scores import OWN, PERSONALIZED, RESTRICTED, STUDENT, CountError
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -18,7 +18,9 @@ MODELS = {OWN: "Own model", STUDENT: "Student", PERSONALIZED: "Personalized"}
 LOWER_IS_BETTER = ("brier", *REGRESSION_METRICS)
 FALSE_ALARM_RATE = 0.05  # of calling any site miscalibrated
 CHANCE_AUROC = 0.5
-MAX_OWN_SHARE = 0.85  # of all samples in an average site's classes, if the sites' classes differ
+# Classes differ if the average site, or any one, lacks this fraction of the classes or samples.
+MIN_MEAN_MISSING = 0.15
+MIN_MISSING = 0.3
 _GAIN_COLUMNS = {PERSONALIZED: "gain", STUDENT: "student_gain"}
 _TIE = 5e-5  # a gain that would be displayed as zero
 
@@ -40,6 +42,7 @@ class SiteRow:
         count_errors: Each model's least plausible class count, in the first seed.
         clear_losses: The metrics in which it clearly loses there, though by an unknown amount.
         own_model: The models that validation chose as its own in any seed or fold, or "".
+        num_classes: The number of classes that the row is about, if it is about certain ones.
     """
 
     name: str
@@ -51,6 +54,7 @@ class SiteRow:
     count_errors: Mapping[str, CountError | None] = field(default_factory=dict)
     clear_losses: Mapping[str, Sequence[str]] = field(default_factory=dict)
     own_model: str = ""
+    num_classes: float = 0
 
     def score(self, model: str, metric: str) -> Interval | None:
         """Return a model's metric, if it is estimable."""
@@ -75,13 +79,6 @@ class SiteRow:
         return auroc is not None and auroc.mean - (auroc.half_width or 0.0) <= CHANCE_AUROC
 
 
-class OwnClasses(NamedTuple):
-    """The number of classes at an average site, and their share of all sites' samples."""
-
-    number: float
-    share: float
-
-
 @dataclass(frozen=True)
 class SiteSummary:
     """The comparison on all sites.
@@ -94,7 +91,9 @@ class SiteSummary:
         class_names: The classes, in index order.
         small_sites: One row for the joint test set of the sites whose own gains are not estimable.
         num_small_sites: The number of sites for which that row stands.
-        own_classes: What an average site has, or None unless it lacks common classes.
+        all_classes: If the sites' classes differ, their accuracies on the test data of all sites.
+        new_classes: Likewise, on the samples of the classes that each site lacks.
+        shares_samples: Whether all rows are on the same samples, so their errors do not cancel.
     """
 
     rows: tuple[SiteRow, ...]
@@ -104,7 +103,14 @@ class SiteSummary:
     class_names: Sequence[str] = ()
     small_sites: SiteRow | None = None
     num_small_sites: int = 0
-    own_classes: OwnClasses | None = None
+    all_classes: SiteSummary | None = None
+    new_classes: SiteSummary | None = None
+    shares_samples: bool = False
+
+    @property
+    def rival(self) -> str:
+        """The model to compare with a site's own on its test data, like with like."""
+        return RESTRICTED if self.all_classes else STUDENT
 
     @property
     def metric(self) -> str:
@@ -124,8 +130,9 @@ class SiteSummary:
     def mean(self) -> SiteRow:
         """The mean over the sites with an estimable gain, alone or together. Each counts once."""
         rows, weights = self._averaged
-        scores = _mean_over_sites([row.scores for row in rows], weights)
-        gains = _mean_over_sites([row.gains for row in rows], weights)
+        average = partial(_mean_over_sites, weights=weights, shares_samples=self.shares_samples)
+        scores = average([row.scores for row in rows])
+        gains = average([row.gains for row in rows])
         count = self.num_averaged
         name = "mean" if count == len(self.rows) else f"mean of {count}"
         return SiteRow(name, sum(row.num_samples for row in rows) / (count or 1), scores, gains)
@@ -165,27 +172,23 @@ def significant_errors(errors: Mapping[str, CountError | None]) -> dict[str, Cou
 
 
 def summarize_sites(
-    seeds: Sequence[Mapping[str, Any]],
-    class_names: Sequence[str],
-    label_counts: Sequence[Sequence[int]] = (),
+    seeds: Sequence[Mapping[str, Any]], class_names: Sequence[str]
 ) -> SiteSummary | None:
-    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any.
-
-    ``label_counts`` has each site's number of samples in each class, if those are known.
-    """
+    """Aggregate the ``sites`` of each seed's result, or return None if no seed has any."""
     seeds = [seed for seed in seeds if seed]
     if not seeds:
         return None
-    names = dict.fromkeys(name for seed in seeds for name in seed["clients"])
-    rows = tuple(
-        _site_row(name, [seed["clients"][name] for seed in seeds if name in seed["clients"]])
-        for name in names
-    )
+    rows = _site_rows(seeds, "clients")
     is_continuous = any(row.score(STUDENT, "mae") for row in rows)
     is_binary = len(class_names) == 2 and not is_continuous
     event = class_names[seeds[0]["positive"]] if is_binary else None
     summary = SiteSummary(rows, seeds[0].get("method", ""), event, is_continuous, class_names)
-    summary = replace(summary, own_classes=_own_classes(label_counts))
+    every, new = (
+        replace(summary, rows=_site_rows(seeds, key), shares_samples=True)
+        for key in ("all_classes", "new_classes")
+    )
+    if _classes_differ(every, new):
+        summary = replace(summary, all_classes=every, new_classes=new)
     joint = [seed["small_sites"] for seed in seeds if "small_sites" in seed]
     if not joint:
         return summary
@@ -194,13 +197,19 @@ def summarize_sites(
     return replace(summary, small_sites=_site_row("small sites", joint), num_small_sites=count)
 
 
-def _own_classes(label_counts: Sequence[Sequence[int]]) -> OwnClasses | None:
-    totals = list(map(sum, zip(*label_counts, strict=True)))
-    if not sum(totals):
-        return None
-    known = [list(compress(totals, counts)) for counts in label_counts]
-    own = OwnClasses(fmean(map(len, known)), fmean(map(sum, known)) / sum(totals))
-    return own if own.share <= MAX_OWN_SHARE else None
+def _site_rows(seeds: Sequence[Mapping[str, Any]], key: str) -> tuple[SiteRow, ...]:
+    tables = [seed.get(key, {}) for seed in seeds]
+    names = dict.fromkeys(name for table in tables for name in table)
+    return tuple(_site_row(n, [table[n] for table in tables if n in table]) for n in names)
+
+
+def _classes_differ(every: SiteSummary, new: SiteSummary) -> bool:
+    """Whether the sites lack more than a few rare classes, which could be chance."""
+    missing = [
+        max(part.num_classes / whole.num_classes, part.num_samples / (whole.num_samples or 1))
+        for whole, part in zip(every.rows, new.rows, strict=True)
+    ]
+    return bool(missing) and (fmean(missing) >= MIN_MEAN_MISSING or max(missing) >= MIN_MISSING)
 
 
 def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:
@@ -210,7 +219,15 @@ def sites_frame(sites: SiteSummary | None) -> pd.DataFrame:
     gains = [f"{name}{end}" for name in _GAIN_COLUMNS.values() for end in ("", "_low", "_high")]
     columns = ["site", "num_test_samples", "metric", *MODELS, *gains, "note"]
     records = [_site_record(row, sites.metric) for row in sites.rows] if sites else []
-    return pd.DataFrame(records, columns=columns).set_index("site")
+    frame = pd.DataFrame(records, columns=columns).set_index("site")
+    if sites and sites.all_classes and sites.new_classes:
+        added = {RESTRICTED: (sites, RESTRICTED)}
+        for prefix, part in (("all", sites.all_classes), ("new", sites.new_classes)):
+            added |= {f"{prefix}_{model}": (part, model) for model in MODELS}
+        for name, (part, model) in added.items():
+            scores = {row.name: row.score(model, "accuracy") for row in part.rows}
+            frame[name] = pd.Series({site: s.mean for site, s in scores.items() if s}, dtype=float)
+    return frame
 
 
 def _site_record(row: SiteRow, metric: str) -> dict[str, str | float]:
@@ -248,7 +265,12 @@ def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:
         values = [sign * (s["scores"][model][metric] - s["scores"][OWN][metric]) for s in usable]
         errors = [seed["paired_errors"][model][metric] for seed in usable]
         gains.setdefault(model, {})[metric] = _over_seeds(values, errors)
-    weights = [seed["weight"] for seed in seeds if seed["weight"] is not None]
+    for table in (scores, gains):
+        if STUDENT in table:  # A site with all classes has nothing to restrict.
+            table.setdefault(RESTRICTED, table[STUDENT])
+    losses = dict(seeds[0].get("clear_losses", {}))
+    losses.setdefault(RESTRICTED, losses.get(STUDENT, ()))
+    weights = [seed["weight"] for seed in seeds if seed.get("weight") is not None]
     return SiteRow(
         name=name,
         num_samples=fmean(seed["num_samples"] for seed in seeds),
@@ -257,7 +279,8 @@ def _site_row(name: str, seeds: Sequence[Mapping[str, Any]]) -> SiteRow:
         weight=fmean(weights) if weights else None,
         limitation=limitation or ("" if gains else "no own model"),
         count_errors=seeds[0].get("count_errors", {}),
-        clear_losses=seeds[0].get("clear_losses", {}),
+        clear_losses=losses,
+        num_classes=fmean(seed.get("num_classes", 0) for seed in seeds),
         own_model=" or ".join(sorted({m for seed in seeds for m in seed.get("own_models", ())})),
     )
 
@@ -270,13 +293,15 @@ def _over_seeds(values: Sequence[float], errors: Sequence[float]) -> Interval:
     return Interval(fmean(values), max(fmean(errors), between), len(values))
 
 
-def _mean_over_sites(sites: Sequence[Intervals], weights: Sequence[int]) -> Intervals:
-    """Average over sites, whose test sets are independent."""
+def _mean_over_sites(
+    sites: Sequence[Intervals], weights: Sequence[int], *, shares_samples: bool
+) -> Intervals:
+    """Average over sites. Their errors are independent, unless they share their test samples."""
     means: dict[str, dict[str, Interval]] = {}
     for model, metric in _shared_keys(sites):
         intervals = [site[model][metric] for site in sites]
         errors = (w * (each.half_width or 0.0) for w, each in zip(weights, intervals, strict=True))
-        error = math.hypot(*errors) / sum(weights)
+        error = (sum(errors) if shares_samples else math.hypot(*errors)) / sum(weights)
         mean = fmean((interval.mean for interval in intervals), weights)
         means.setdefault(model, {})[metric] = Interval(mean, error, intervals[0].num_seeds)
     return means

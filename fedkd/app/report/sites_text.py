@@ -1,7 +1,6 @@
-"""Sentences and terminal tables that say what each site gains, and whether its risks are right."""
+"""Terminal tables of what each site gains, and warnings where a model serves a site badly."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 
 from fedkd._utils.files import read_json_or_none
 from fedkd.app.report.site_summary import (
@@ -18,10 +17,11 @@ from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
 from fedkd.federation.run_lookup import seed_guarantee
 from fedkd.metrics.site_scores import (
-    KNOWS_TEST_SET,
     OWN,
     PERSONALIZED,
+    RESTRICTED,
     STUDENT,
+    UNFAIR_TEST_SET,
     WRONG_ORDER,
     CountError,
 )
@@ -40,58 +40,6 @@ SLOPE_TOLERANCE = 0.25
 MAX_TERMINAL_ROWS = 10
 _NAME_WIDTH = 24  # leaves the terminal table within 80 columns
 _NOUNS = {STUDENT: "student", PERSONALIZED: "personalized student"}
-
-
-def site_headline(sites: SiteSummary) -> tuple[str, ...]:
-    """Return the verdict on the shared student, followed by any reason to doubt it.
-
-    The verdict has the mean gain over the sites' own models, and names each site whose own model is
-    clearly better. That gain leaves out the classes that a site lacks, so those come first.
-    """
-    gain = sites.mean.gain(STUDENT, sites.metric)
-    losing = sites.names(STUDENT, "loses")
-    losses = ""
-    if losing:
-        conjunction = "and" if gain and gain.mean < 0 else "but"
-        verb = "does" if len(losing) == 1 else "do"
-        losses = f", {conjunction} {join_words(losing)} clearly {verb} better alone"
-    if gain is None:
-        reasons = join_words(dict.fromkeys(row.limitation for row in sites.rows))
-        text = (
-            "The data cannot tell whether joining pays: what the sites gain over their own models "
-            f"is not estimable ({reasons}){losses}."
-        )
-        return (Notice(text, code="site_gain", gain=None, losing=losing),)
-
-    doubts = tuple(_describe_chance(sites, STUDENT))
-    verdict: str = sites.mean.verdict(STUDENT, sites.metric)
-    if doubts and verdict == "gains":
-        verdict = "doubtful"
-    caveat = {
-        "unclear": ", so the data cannot tell whether joining pays",
-        "doubtful": ", perhaps only by predicting the base rate",
-    }.get(verdict, "")
-    scope = ""
-    if sites.num_averaged < len(sites.rows):
-        scope = f" over {sites.num_averaged} of {len(sites.rows)} sites"
-    elif verdict == "gains" and not sites.names(STUDENT, "loses", "not estimable"):
-        losses = ", and no site clearly loses"
-    spec = SITE_SPECS[sites.metric]
-    amount = format_interval(replace(gain, mean=abs(gain.mean)), spec.decimals)
-    change = "worsens" if gain.mean < 0 else "improves"
-    opening = where = ""
-    if own := sites.own_classes:
-        where = " on its own classes"
-        opening = (
-            f"The student has {len(sites.class_names)} classes. An average site has "
-            f"{own.number:.0f}, and the others make up {1 - own.share:.0%} of all samples. "
-        )
-    text = (
-        f"{opening}On average{scope}, joining {change} a site’s {spec.noun}{where} by "
-        f"{amount}{caveat}{losses}."
-    )
-    notice = Notice(text, code="site_gain", gain=gain.mean, losing=losing, verdict=verdict)
-    return (notice, *doubts)
 
 
 def describe_folds(results: Sequence[SeedResult]) -> tuple[str, ...]:
@@ -118,21 +66,20 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     if not results:
         return []
     class_names = results[0].class_names
-    sites = summarize_sites([r.sites for r in results], class_names, results[0].label_counts)
-    errors = sites.miscalibrated(STUDENT) if sites else significant_errors(results[0].count_errors)
-    losing = sites.names(STUDENT, "loses") if sites else []
+    sites = summarize_sites([r.sites for r in results], class_names)
+    errors = _count_errors(sites, STUDENT) if sites else significant_errors(results[0].count_errors)
+    losing = sites.names(sites.rival, "loses") if sites else []
     errors = {name: error for name, error in errors.items() if name not in losing}
-    if sites and sites.own_classes:  # A shared model gives other sites' classes some probability.
-        errors = {name: error for name, error in errors.items() if error["observed"]}
     notices = list(_describe_counts(errors, class_names, STUDENT, sites))
-    if losing:
+    if sites and losing:
+        scope = "On the site’s own classes, the" if sites.all_classes else "The"
         text = (
-            f"The student is clearly worse than the site’s own model at {join_words(losing)}. "
+            f"{scope} student is clearly worse than the site’s own model at {join_words(losing)}. "
             f"{_recommend_model(losing, sites)}"
         )
         text = " ".join([text, *notices])  # One line covers all sites that need another model.
         notices = [Notice(text, code="sites_need_personalization", sites=losing)]
-    misled = sites.names(PERSONALIZED, "loses") if sites else []
+    misled = (sites.all_classes or sites).names(PERSONALIZED, "loses") if sites else []
     if misled := [name for name in misled if name not in losing]:
         text = (
             f"The personalized model is clearly worse than the site’s own at {join_words(misled)}. "
@@ -140,6 +87,12 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
         )
         notices.append(Notice(text, code="personalization_loses", sites=misled))
     return notices
+
+
+def _count_errors(sites: SiteSummary, model: str) -> dict[str, CountError]:
+    """Return the miscalibrated sites. The classes that a site has joined for do not count."""
+    errors = sites.miscalibrated(model).items()
+    return {name: error for name, error in errors if error["observed"] or not sites.all_classes}
 
 
 def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
@@ -155,7 +108,7 @@ def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
     winners: dict[str, list[str]] = {OWN: [], PERSONALIZED: []}
     for row in sites.rows:
         scores = {model: sign * s.mean for model in winners if (s := row.score(model, metric))}
-        is_fair = row.limitation not in (KNOWS_TEST_SET, WRONG_ORDER)
+        is_fair = row.limitation not in (UNFAIR_TEST_SET, WRONG_ORDER)
         if row.name in names and is_fair and len(scores) == len(winners):
             # Scores that are displayed as equal are a tie, which goes to the own model.
             decimals = SITE_SPECS[metric].decimals
@@ -177,9 +130,11 @@ def _recommend_model(names: Sequence[str], sites: SiteSummary | None) -> str:
 def site_findings(sites: SiteSummary) -> tuple[str, ...]:
     """Say what the verdict and the warnings leave out, such as what personalization would do."""
     notices = []
-    if sites.mean.gains:
-        verdicts = _count_verdicts(sites, PERSONALIZED)
-        text = f"The clients’ personalized models (`result.client_models`) are {verdicts}."
+    compared = sites.all_classes or sites
+    if compared.mean.gains:
+        verdicts = _count_verdicts(compared, PERSONALIZED)
+        scope = "all classes" if sites.all_classes else "their own test data"
+        text = f"On {scope}, the sites’ personalized models are {verdicts}."
         notices.append(Notice(text, code="personalized_gain"))
     names = [row.name for row in sites.rows if row.weight is None]
     if names:
@@ -188,13 +143,13 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
             f"{format_truncated(names)} is not personalized."
         )
         notices.append(Notice(text, code="not_personalized", sites=names))
-    return (*notices, *describe_miscalibration(sites))
+    return tuple(notices)
 
 
 def describe_miscalibration(sites: SiteSummary) -> Iterator[str]:
     """Warn of the faults in calibration that personalizing the student does not repair."""
     yield from _describe_slope(sites, STUDENT)
-    yield from _describe_counts(sites.miscalibrated(PERSONALIZED), sites.class_names, PERSONALIZED)
+    yield from _describe_counts(_count_errors(sites, PERSONALIZED), sites.class_names, PERSONALIZED)
 
 
 def _count_verdicts(sites: SiteSummary, model: str) -> str:
@@ -230,7 +185,7 @@ def _describe_counts(
     yield Notice(text, code="site_calibration", model=model, sites=list(errors))
 
 
-def _describe_chance(sites: SiteSummary, model: str) -> Iterator[str]:
+def describe_chance(sites: SiteSummary, model: str) -> Iterator[str]:
     """Warn if the AUROC is within chance, since even a constant beats an overfitted own model."""
     auroc = sites.mean.score(model, "auroc")
     if sites.event and auroc and sites.mean.may_rank_at_chance(model):
@@ -284,7 +239,31 @@ def format_gain(row: SiteRow, model: str, metric: str) -> str:
 
 
 def format_sites(sites: SiteSummary) -> str:
-    """Tabulate the deciding metric by site. Of many sites, show those that gain least."""
+    """Tabulate the deciding metric by site. If classes differ, that is on all of them."""
+    if not (sites.all_classes and sites.new_classes):
+        return _format_rows(sites, SITE_SPECS[sites.metric].heading)
+    models = {
+        OWN: "alone",
+        STUDENT: "student",
+        RESTRICTED: "restricted",
+        PERSONALIZED: "personalized",
+    }
+    lines = []
+    for title, part in (("new classes", sites.new_classes), ("own classes", sites)):
+        shown = models.keys() - {RESTRICTED} if part is not sites else models.keys()
+        scores = (
+            format_score(part.mean, m, "accuracy", DASH) if m in shown else DASH for m in models
+        )
+        lines.append([title, *scores])
+    tables = [
+        _format_rows(sites.all_classes, "accuracy on all classes"),
+        format_table(["mean accuracy on a site’s", *models.values()], lines),
+    ]
+    return "\n\n".join(filter(None, tables))
+
+
+def _format_rows(sites: SiteSummary, title: str) -> str:
+    """Of many sites, show those that gain least."""
     metric = sites.metric
     rows = list(sites.rows)
     note = ""
@@ -298,13 +277,7 @@ def format_sites(sites: SiteSummary) -> str:
         scores = (format_score(row, model, metric, DASH) for model in MODELS)
         gain = row.limitation or format_gain(row, STUDENT, metric)
         lines.append([shorten(row.name, _NAME_WIDTH), *scores, gain])
-    header = [
-        SITE_SPECS[metric].heading,
-        "alone",
-        "student",
-        "personalized",
-        "student’s gain (95%)",
-    ]
+    header = [title, "alone", "student", "personalized", "student’s gain (95%)"]
     return format_table(header, lines) + note
 
 
@@ -317,28 +290,17 @@ def _observed_gain(row: SiteRow, metric: str) -> float:
 
 
 def print_site(sites: SiteSummary) -> None:
-    """Print all metrics of a single site for its operator, and the verdict."""
+    """Print all metrics of a single site for its operator, and any doubts about them."""
     (row,) = sites.rows
     names = [name for name in site_metrics(sites) if sites.event or row.score(STUDENT, name)]
     if row.scores:
         lines = [[SITE_SPECS[n].title, *(format_score(row, m, n) for m in MODELS)] for n in names]
         print_table([f"{row.num_samples:,.0f} test samples", *MODELS.values()], lines)
         print_notes("")
-    metric = sites.metric
-    noun = SITE_SPECS[metric].noun
     for model in _NOUNS:
-        print_notes(*_describe_counts(sites.miscalibrated(model), sites.class_names, model))
-    if row.limitation:
-        print_notes(f"The gain of {row.name} is not estimable ({row.limitation}).")
-        return
-    conclusion = {
-        "gains": "gains by joining",
-        "unclear": "may gain or lose by joining, since its test set is too small to tell",
-        "loses": "does better alone",
-    }.get(row.verdict(PERSONALIZED, metric), "gains nothing by joining")
-    text = (
-        f"{row.name} {conclusion}. Against its own model, the gain in {noun} is "
-        f"{format_gain(row, PERSONALIZED, metric)} for the personalized student and "
-        f"{format_gain(row, STUDENT, metric)} for the global one (95% intervals)."
-    )
-    print_notes(text, *_describe_chance(sites, PERSONALIZED), *_describe_slope(sites, PERSONALIZED))
+        print_notes(*_describe_counts(_count_errors(sites, model), sites.class_names, model))
+    if not row.limitation:
+        gain = format_gain(row, PERSONALIZED, sites.metric)
+        noun = SITE_SPECS[sites.metric].noun
+        print_notes(f"The personalized model’s gain in {noun} is {gain} (95% interval).")
+        print_notes(*describe_chance(sites, PERSONALIZED), *_describe_slope(sites, PERSONALIZED))

@@ -20,7 +20,7 @@ from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
 from fedkd.metrics.intervals import Interval, PairedDifference
 from fedkd.metrics.scores import get_baseline_method
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.metrics.site_scores import STUDENT
+from fedkd.metrics.site_scores import RESTRICTED, STUDENT
 from fedkd.results.formatting import ONLY_STUDENT, format_model
 from fedkd.results.seed_result import CLIENTS_PREFIX, SeedResult, describe_fallback
 from fedkd.text import guard_formula
@@ -137,12 +137,12 @@ class Summary:
     ``baseline`` is the method that ``SummaryRow.paired`` compares with, ``titles`` describes the
     metrics, and ``primary_metric`` is the one that ranks methods. With a natural partition,
     ``sites`` compares the first student with each site's own model. ``unfair_teachers`` are the
-    rows of simulated attackers and of teachers that may know the test set. ``has_teachers`` is
-    False if
+    rows of simulated attackers. ``has_teachers`` is False if
     the only student learned from a classifier fitted to the clients' statistics. ``table_metrics``
     are the columns that the scenario asks for, if any. The first is then the primary metric.
     ``stand_in`` names what the students learned from in place of teachers, if anything.
     With ``num_folds``, all scores are out-of-fold. With ``seeded_noise``, each ε is only nominal.
+    ``upper_bound`` says why all scores are only upper bounds on the quality, if they are.
     """
 
     scenario: str
@@ -159,6 +159,7 @@ class Summary:
     stand_in: str = ""
     num_folds: int | None = None
     seeded_noise: bool = False
+    upper_bound: str = ""
 
     def row(self, name: str) -> SummaryRow | None:
         """Return the method or baseline with this name, or None."""
@@ -289,20 +290,19 @@ def summarize_metrics(
         primary_metric=table_metrics[0] if table_metrics else primary,
         methods=tuple(row(name, seeds) for name, seeds in methods.items()),
         baselines=tuple(row(name, seeds) for name, seeds in baselines.items()),
-        sites=summarize_sites(
-            [result.sites for result in results], results[0].class_names, results[0].label_counts
-        ),
+        sites=summarize_sites([result.sites for result in results], results[0].class_names),
         unfair_teachers=frozenset(
             TEACHER_PREFIX + name
             for result in results
             for name, client in result.clients.items()
-            if client.get("adversary") or name in result.teachers_that_may_know_test_set
+            if client.get("adversary")
         ),
         has_teachers=results[0].has_teachers,
         stand_in=results[0].stand_in,
         table_metrics=table_metrics,
         num_folds=results[0].num_folds,
         seeded_noise=any(has_seeded_noise(result.folder) for result in results),
+        upper_bound=next(filter(None, (result.upper_bound for result in results)), ""),
     )
 
 
@@ -367,7 +367,8 @@ def summary_to_csv(summary: Summary) -> str:
     writer.writerow(["model", "note", *(name + suffixes[s] for name, s in columns), "epsilon"])
     for row in summary.models:
         values = (getattr(row.metrics[name].interval, s, None) for name, s in columns)
-        writer.writerow([guard_formula(row.frame_name), row.note, *values, row.epsilon])
+        note = "; ".join(filter(None, (row.note, summary.upper_bound and "upper bound")))
+        writer.writerow([guard_formula(row.frame_name), note, *values, row.epsilon])
     return text.getvalue()
 
 
@@ -398,6 +399,7 @@ def summary_to_dict(summary: Summary) -> dict[str, Any]:
         "seeds": list(summary.seeds),
         **({"num_folds": summary.num_folds} if summary.num_folds else {}),
         **({"seeded_noise": True} if summary.seeded_noise else {}),
+        **({"upper_bound": summary.upper_bound} if summary.upper_bound else {}),
         **stats,
         "paired": {"baseline": summary.baseline, **paired},
     } | ({"sites": _sites_to_dict(summary.sites)} if summary.sites else {})
@@ -408,9 +410,10 @@ def _sites_to_dict(sites: SiteSummary) -> dict[str, Any]:
         return {
             model: {name: interval_to_dict(value) for name, value in values.items()}
             for model, values in table.items()
+            if model != RESTRICTED or sites.all_classes
         }
 
-    return {
+    content = {
         row.name: {
             "scores": convert(row.scores),
             "gains": convert(row.gains),
@@ -418,6 +421,10 @@ def _sites_to_dict(sites: SiteSummary) -> dict[str, Any]:
         }
         for row in sites.rows
     }
+    for key, part in (("all_classes", sites.all_classes), ("new_classes", sites.new_classes)):
+        for name, row in _sites_to_dict(part).items() if part else ():
+            content[name][key] = row
+    return content
 
 
 def _group_by_name(

@@ -6,7 +6,6 @@ from statistics import fmean
 
 from fedkd.app.report.algorithm_table import build_table
 from fedkd.app.report.metrics import aggregate_seeds
-from fedkd.app.report.sites_text import site_headline
 from fedkd.app.report.summary import (
     AGREEMENT_CAVEAT,
     CENTRALIZED_BASELINE,
@@ -14,14 +13,12 @@ from fedkd.app.report.summary import (
     Summary,
     SummaryRow,
 )
-from fedkd.data.samples import format_truncated
+from fedkd.app.report.verdict import NO_FAIR_SCORE, site_headline
 from fedkd.errors import Notice
 from fedkd.metrics.sharpness import CONTROL_PREFIX
-from fedkd.metrics.site_scores import PERSONALIZED, STUDENT
 from fedkd.results.formatting import (
     format_epsilon,
     format_interval,
-    format_number,
     join_words,
 )
 from fedkd.results.seed_result import (
@@ -29,7 +26,6 @@ from fedkd.results.seed_result import (
     MAJORITY_BASELINE,
     SeedResult,
 )
-from fedkd.results.seed_warnings import noise_remedy, warning_code
 
 _MAX_COMPARED = 3  # methods that a headline lists
 _AVERAGING_BASELINES = ("dp-fedavg", "fedavg", "fedprox")
@@ -37,17 +33,28 @@ _MEAN_TEACHER = "single-teacher"
 
 
 def headline(summary: Summary) -> tuple[str, ...]:
-    """State the main result in one plain sentence, followed by any caveat that qualifies it.
+    """Return the run's verdict, for the terminal, the report and the model card.
 
-    It is about the first student, which was chosen before any test result was known.
+    It is about the first student, which was chosen before any test result was known. The main
+    sentence comes first.
     """
-    sentence = _score_sentence(summary)
     sites = summary.sites
     if summary.primary_metric == "agreement":
-        return sentence, Notice(AGREEMENT_CAVEAT, code="no_test_set")
-    if summary.table_metrics or sites is None:
-        return (sentence,)
-    return site_headline(sites) if sites.mean.gains else (sentence, *site_headline(sites))
+        return _score_sentence(summary), Notice(AGREEMENT_CAVEAT, code="no_test_set")
+    if summary.upper_bound:
+        return NO_FAIR_SCORE, summary.upper_bound
+    if sites is None:
+        return (_score_sentence(summary),)
+    opening = [_score_sentence(summary)] if summary.table_metrics else []
+    return (*opening, *site_headline(sites))
+
+
+def run_verdict(summary: Summary) -> tuple[str, ...]:
+    """Return the :func:`headline`, unless a run has no test scores or only compares methods."""
+    if summary.has_topics or not summary.students or summary.primary_metric == "agreement":
+        return ()
+    is_single = summary.students[0].is_only_student
+    return headline(summary) if is_single or summary.sites or summary.upper_bound else ()
 
 
 def _score_sentence(summary: Summary) -> str:
@@ -65,7 +72,7 @@ def _score_sentence(summary: Summary) -> str:
     value = format_interval(student.metrics[metric].interval, spec.decimals)
     has_client_models = any(row.name.startswith(CLIENTS_PREFIX) for row in summary.baselines)
     is_comparison = summary.table_metrics or has_client_models
-    subject = f"The {student.name} student" if is_comparison else "The federated model"
+    subject = f"The {student.name} student" if is_comparison else "The student"
     kind = "a held-out" if "agreement" in summary.titles else "a test"
     text = f"{subject} has {'an out-of-fold' if summary.num_folds else kind} {spec.noun} of {value}"
     if metric != "accuracy" and spec.direction:
@@ -142,7 +149,7 @@ def _rivals(summary: Summary) -> dict[str, SummaryRow | None]:
         return {"always predicting the most frequent class": summary.row(MAJORITY_BASELINE)}
     return {
         # A local model's score on the other sites' samples would inflate the gain.
-        "the average client’s model": None if summary.sites else local_baseline(summary),
+        "a site alone": None if summary.sites else local_baseline(summary),
         "training on the pooled data": summary.row(CENTRALIZED_BASELINE),
     }
 
@@ -151,8 +158,7 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
     """Return the local-only baseline, or else the mean score of the teachers, if known.
 
     They differ if the teachers add noise or learn from each other.
-    Simulated adversaries are left out, since their poisoned predictions would inflate the gain, and
-    so are teachers that may have been trained on the test set.
+    Simulated adversaries are left out, since their poisoned predictions would inflate the gain.
     """
     row = summary.row(LOCAL_BASELINE)
     teachers = [
@@ -167,96 +173,6 @@ def local_baseline(summary: Summary) -> SummaryRow | None:
         metrics[name] = aggregate_seeds([fmean(values) if values else None for values in known])
     epsilon = max(teacher.epsilon for teacher in teachers)
     return SummaryRow(_MEAN_TEACHER, False, metrics, {}, {}, epsilon)
-
-
-def describe_loss_to_alone(
-    summary: Summary,
-    warnings: Sequence[str] = (),
-    *,
-    is_masked: bool = False,
-    is_update: bool = False,
-) -> tuple[str, ...]:
-    """Return a warning with the likeliest remedy if the student clearly loses to the sites alone.
-
-    Natural sites are compared on their own test data. Simulated clients, and sites with different
-    classes, are compared on all test data, where the student's margin of error decides.
-
-    Args:
-        summary: The run's metrics.
-        warnings: Its other warnings, which can point to the cause.
-        is_masked: Whether it had secure aggregation.
-        is_update: Whether it had a parent.
-    """
-    if summary.has_topics or not summary.students or not _loses_to_alone(summary):
-        return ()
-    sites = summary.sites
-    if "different_numbering" in map(warning_code, warnings):
-        cause = "labels"
-        remedy = "The sites' different numbering of the classes is the likeliest cause."
-    elif math.isfinite(summary.students[0].epsilon):
-        cause = "noise"
-        remedy = f"The noise is the likeliest cause. {noise_remedy(is_masked=is_masked)}"
-    elif is_update:
-        cause = "parent"
-        remedy = (
-            "It also serves its parent's data, which this test set may lack. Judge it by its "
-            "comparison with the parent."
-        )
-    elif "trees_fit_better" in map(warning_code, warnings):
-        cause = "model"
-        remedy = "Its type of model is the likeliest cause, so try boosted trees, as advised below."
-    elif sites and sites.mean.verdict(PERSONALIZED, sites.metric) != "loses":
-        cause = "different_sites"
-        remedy = (
-            "The sites probably differ too much for one model. Use their personalized models, in "
-            "`result.client_models`."
-        )
-    else:
-        cause = "queries"
-        remedy = (
-            "The queries probably carry too little of what the teachers know. Add real, unlabeled "
-            "samples in `data.transfer.source`, or raise `algorithm.rounds`."
-        )
-    text = f"The student is clearly worse than the models that the sites train alone. {remedy}"
-    return (Notice(text, code="loses_to_alone", cause=cause),)
-
-
-def _loses_to_alone(summary: Summary) -> bool:
-    if summary.sites and not summary.sites.own_classes:
-        return summary.sites.mean.verdict(STUDENT, summary.sites.metric) == "loses"
-    alone = local_baseline(summary)
-    # If one class is rare, all models have the same accuracy.
-    for metric in summary.titles.keys() & {"accuracy", "auroc"}:
-        score = summary.students[0].metrics[metric].interval
-        rival = alone.mean(metric) if alone else None
-        if score and rival and rival - score.mean > (score.bootstrap_error or math.inf):
-            return True
-    return False
-
-
-def describe_outliers(results: Sequence[SeedResult]) -> tuple[str, ...]:
-    """Return a warning that names the clients flagged as outliers in any seed, if there are any."""
-    flagged: dict[str, list[float]] = {}
-    for result in results:
-        for name, client in result.clients.items():
-            if client.get("outlier"):
-                flagged.setdefault(name, []).append(client.get("influence", 0.0))
-    if not flagged:
-        return ()
-    names = []
-    for name, influences in flagged.items():
-        notes = []
-        if len(influences) < len(results):
-            notes.append(f"in {len(influences)} of {len(results)} seeds")
-        if any(influences):
-            notes.append(f"influence on the mean prediction {format_number(fmean(influences))}")
-        names.append(f"{name} ({'; '.join(notes)})" if notes else name)
-    text = (
-        f"The predictions of {format_truncated(names)} disagree with the other clients’. "
-        "The usual causes are few samples or events, other classes, or another population, unit "
-        "or coding. If none applies, check these clients for a fault or for poisoned data."
-    )
-    return (Notice(text, code="outlier_clients", clients=list(flagged)),)
 
 
 def rounds_to_match(accuracies: Sequence[float], target: float) -> int:

@@ -22,16 +22,16 @@ from fedkd.app.baselines.baseline_scores import Scorer
 from fedkd.app.baselines.classifier_baselines import add_baselines, has_baselines, mark_finished
 from fedkd.app.baselines.site_comparison import compare_sites, predictions_file
 from fedkd.app.prepare.classifier_data import prepare, split_data
+from fedkd.app.prepare.fairness import keep_fair_tests
 from fedkd.app.prepare.folds import split_fold
 from fedkd.app.prepare.parent import SavedParent
-from fedkd.app.prepare.parent_overlap import Lineage
 from fedkd.app.report.summary import MEAN_BASELINE
 from fedkd.app.run.run_files import experiment_folders, write_federation, write_scenario
 from fedkd.app.scenario.config import Scenario
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.calibration.selection import Selection
 from fedkd.data.clients_config import NATURAL_PARTITIONS
-from fedkd.errors import FedkdError
+from fedkd.errors import FedkdError, Notice
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import coordinate
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR, PAIRED_BOOTSTRAP_ERROR
@@ -40,6 +40,7 @@ from fedkd.metrics.scores import macro_f1
 from fedkd.metrics.site_scores import count_errors_by_site
 from fedkd.results.parent_scores import join_parent_scores
 from fedkd.results.seed_result import SeedResult, read_result
+from fedkd.results.seed_warnings import UPPER_BOUND
 
 Simulate = Callable[[Scenario, RunDirectory, int], None]  # runs a prepared experiment with a seed
 
@@ -53,11 +54,10 @@ def run_folds(scenario: Scenario, seed: int, simulate: Simulate) -> list[SeedRes
     folders = [RunDirectory(scenario.folder(seed)).fold(fold) for fold in range(num_folds)]
     samples = split_data(scenario, seed)
     parent = SavedParent.of(scenario, seed)
-    lineage = parent and Lineage(parent)
 
     def run_fold(fold: int, folder: RunDirectory) -> None:
         split = split_fold(samples, fold, num_folds, seed)
-        split = lineage.without_seen_tests(split) if lineage else split
+        split = keep_fair_tests(scenario, split, parent, is_fold=True)
         fold_seed = derive_seed(seed, "", fold, "cross-validation") % 2**31
         title = f"fold {fold + 1} of {num_folds}"
         try:
@@ -143,6 +143,10 @@ def score_out_of_fold(
     others = {key: probs[key] for key in baselines if key in probs}
     input_type = scenario.data.input_type
     notices = check_against_constant(students, others, rows, scorer.bootstrap, input_type)
+    bound = next(filter(None, (fold.upper_bound for fold in folds)), "")
+    if bound and not result.upper_bound:  # Under DP, only a fold shows which samples have copies.
+        notices = [*notices, Notice(bound, code=UPPER_BOUND)]
+        result = replace(result, warning_codes={**result.warning_codes, bound: UPPER_BOUND})
     if scenario.clients.partition.by in NATURAL_PARTITIONS:
         first = next(iter(students.values()))
         truth = arrays | {"test": arrays["y_true"]}

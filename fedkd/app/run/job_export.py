@@ -1,8 +1,8 @@
-"""Export a finished simulation as a job: its settings, schema and classes, but no rows or paths."""
+"""Export a finished simulation as a job: its settings, schema and public samples, but no paths."""
 
 import json
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -12,10 +12,6 @@ import tomli_w
 
 from fedkd._utils.file_access import can_write
 from fedkd._utils.files import read_json, write_text
-from fedkd._utils.permissions import (
-    new_directory_mode,
-    set_mode,
-)
 from fedkd._utils.session import SESSION_MODULE
 from fedkd.app.prepare.public_values import check_public_values
 from fedkd.app.run.task_type import get_task
@@ -27,7 +23,14 @@ from fedkd.app.scenario.bound import (
 )
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.load import apply_override, load_run_scenario, parse_scenario, set_value
-from fedkd.app.scenario.paths import Table, model_names, resolve_paths, strip_directories
+from fedkd.app.scenario.paths import (
+    SNAPSHOT_DIR,
+    Table,
+    is_dataset_name,
+    model_names,
+    resolve_paths,
+    strip_directories,
+)
 from fedkd.app.scenario.unused import check_settings_are_used
 from fedkd.data.schema import DataSchema
 from fedkd.errors import ArgumentError, Notice, ScenarioError
@@ -38,9 +41,18 @@ from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.models import is_pretrained
 from fedkd.models.hf.hub import download_advice
+from fedkd.text import sanitize
 
 SETTINGS_FILE = "job.toml"
 SCHEMA_FILE = "schema.json"
+REVIEW_FILE = "REVIEW.txt"
+PUBLIC_DIR = "public"  # for public samples that were passed in memory
+_PRINTED = (
+    "guarantee",
+    "needed_file",
+    "needed_checkpoint",
+    "needed_plugins",
+)  # other codes are filed
 _HEADER = "# A job for `fedkd deploy`. Every site receives these settings.\n"
 # How a simulation finds, splits and scores its data.
 _SIMULATION_KEYS = (
@@ -68,7 +80,9 @@ _RUN_KEYS = ("chunk_size", "deterministic", "max_retries", "timeout")
 def export_job(
     run: RunDirectory, folder: Path, *, bounded: bool | None = None, overrides: Sequence[str] = ()
 ) -> list[Notice]:
-    """Write ``job.toml`` and any ``schema.json``, and return what to review before sharing them.
+    """Write ``job.toml``, any schema and public samples, and return what the user must know.
+
+    :func:`describe_export` shows a few of those notices, and ``REVIEW.txt`` has the others.
 
     Args:
         run: One seed of a finished simulation. The job has only that seed.
@@ -110,10 +124,17 @@ def export_job(
         get_task(job).server_setup(job, job.seeds[0])
         values["run"].pop("input_dir", None)
         checkpoints = model_names(values)
+        public = _name_public_files(values)
         files = [file for file in strip_directories(values) if not file.startswith(temporary)]
+        notices = [*_describe_derived(values, schema), *notices]
+        notices += _describe_guarantees(job, list(run.read_manifest().clients))
         write_text(Path(temporary, SETTINGS_FILE), _HEADER + tomli_w.dumps(_without_empty(values)))
-        shutil.copytree(temporary, folder)
-        set_mode(folder, new_directory_mode(folder))  # It has the temporary directory's 0700.
+        write_text(Path(temporary, REVIEW_FILE), "".join(f"{notice}\n" for notice in notices))
+        _copy_files({file.name: file for file in Path(temporary).iterdir()} | public, folder)
+    if public:
+        notices.append(
+            Notice("It has the public samples.", code="public_files", names=list(public))
+        )
     for file in files:
         text = f"The job needs {file}, which is not exported. Copy it into {folder}."
         notices.append(Notice(text, code="needed_file", file=file))
@@ -123,8 +144,58 @@ def export_job(
             advice = f"Copy it to ./{Path(name).name} in the directory where the site runs `join`."
         text = f"A site needs the checkpoint {Path(name)} before it joins. {advice}"
         notices.append(Notice(text, code="needed_checkpoint", name=name))
-    guarantees = _describe_guarantees(job, list(run.read_manifest().clients))
-    return [*_describe_derived(values, schema), *notices, *guarantees]
+    return notices
+
+
+def describe_export(folder: Path, notices: Sequence[Notice]) -> str:
+    """Say in a few lines what :func:`export_job` has written, and what the job still needs."""
+    codes = {notice.code for notice in notices}
+    content = ", with its public samples" if "public_files" in codes else ""
+    topic = "what every site will see" if "derived_values" in codes else "what to check"
+    lines = [f"Wrote {folder / SETTINGS_FILE}{content}. Read {folder / REVIEW_FILE} for {topic}."]
+    lines += (notice for notice in notices if notice.code in _PRINTED)
+    return "\n".join(map(sanitize, lines))
+
+
+def _name_public_files(values: Table) -> dict[str, Path]:
+    """Point the job at its own copies of the public samples, and return the originals by name."""
+    originals: dict[str, Path] = {}
+
+    def rename(source: Any) -> Any:
+        if isinstance(source, dict):
+            return {split: rename(path) for split, path in source.items()}
+        if isinstance(source, list):
+            return list(map(rename, source))
+        path = Path(source).expanduser()
+        if not (path.is_absolute() and path.exists()):
+            return source  # a dataset that has a public name
+        name = PUBLIC_DIR + path.suffix if SNAPSHOT_DIR.match(source) else path.name
+        while name in (*originals, SETTINGS_FILE, SCHEMA_FILE, REVIEW_FILE):
+            name = f"{PUBLIC_DIR}-{name}"
+        originals[name] = path
+        return f"./{name}" if is_dataset_name("dataset", name) else name
+
+    data = values["data"]  # With labels, its source would be the server's own.
+    for table in (data if data.get("labeled") is False else {}, data.get("transfer", {})):
+        if table.get("source"):
+            table["source"] = rename(table["source"])
+    return originals
+
+
+def _copy_files(originals: Mapping[str, Path], folder: Path) -> None:
+    """Create ``folder`` with copies of files and directories, without their private modes."""
+    files: dict[Path, Path] = {}
+    for name, original in originals.items():  # These may come to contain the folder.
+        found = original.rglob("[!.]*", recurse_symlinks=True) if original.is_dir() else [original]
+        files |= {folder / name / f.relative_to(original): f for f in found if f.is_file()}
+    folder.mkdir(parents=True)
+    try:
+        for target, file in files.items():
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, target)
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
 
 
 def _describe_guarantees(job: AnyScenario, clients: Sequence[str]) -> Iterator[Notice]:

@@ -38,6 +38,7 @@ from fedkd.metrics.client_accuracy import client_accuracies, mean_over_clients
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
+from fedkd.results.seed_warnings import find_upper_bound
 
 
 def score_rounds(
@@ -72,6 +73,8 @@ class RoundScorer(RoundObserver):
         self._names = row_names(experiment)
         self._eval_every = experiment.run.eval_every
         self._test = _TestSet(experiment, folder)
+        is_bound = find_upper_bound(folder.read_manifest().warning_codes)
+        self._caveat = "  (upper bound)" if is_bound else ""
         self._recorded = {
             (metrics.name, metrics.round): metrics for metrics in read_history(folder)
         }
@@ -119,8 +122,8 @@ class RoundScorer(RoundObserver):
         unscored = [name for name in self._test.clients if name not in final]
         if unscored:
             text = (
-                f"The clients' scores cover only {len(final)} of {len(self._test.clients)} "
-                f"clients, because the algorithm left no model at {format_truncated(unscored)}."
+                f"The sites' scores cover only {len(final)} of {len(self._test.clients)} "
+                f"sites, because the algorithm left no model at {format_truncated(unscored)}."
             )
             self._folder.warn(Notice(text, code="clients_without_model", clients=unscored))
 
@@ -151,7 +154,8 @@ class RoundScorer(RoundObserver):
                 self._recorded[name, metrics.round] = scored
                 self._folder.log(HISTORY_LOG, asdict(scored))
             if name == self._names[0]:
-                log_stage(str(scored), seconds)
+                caveat = self._caveat if scored.val_loss is None else ""  # A loss is shown alone.
+                log_stage(f"{scored}{caveat}", seconds)
             self.callback.on_round_end(scored)
         self._students = {}
         self._last_ended = max(self._last_ended, metrics.round)

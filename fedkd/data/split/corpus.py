@@ -37,7 +37,7 @@ from fedkd.data.samples import (
     hash_order,
 )
 from fedkd.data.server_config import ServerConfig
-from fedkd.data.split.given import read_splits, separate_tests
+from fedkd.data.split.given import HELD_OUT_COLUMN, read_splits, separate_tests
 from fedkd.data.split.holdout import History, add_test_splits
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.image_paths import refuse_image_paths
@@ -62,6 +62,8 @@ class Corpus:
         has_given_test_set: Whether a source has its own test split, rather than a random one.
         test_keys: The split key of each test sample, if any keys were derived.
         class_table: The numbers and other names by which the user knows the classes.
+        is_held_out: Whether each test sample was in a training file.
+        ordered_domains: The domains whose time series were split sample by sample, as under DP.
     """
 
     class_names: tuple[str, ...]
@@ -72,6 +74,8 @@ class Corpus:
     has_given_test_set: bool = False
     test_keys: tuple[str, ...] = ()
     class_table: ClassTable = NO_CLASSES
+    is_held_out: tuple[bool, ...] = ()
+    ordered_domains: frozenset[str] = frozenset()
 
     @property
     def reserved(self) -> Samples:
@@ -148,6 +152,11 @@ def load_corpus(
     holdout = add_test_splits(parts, data.test_size, seed, uses_dp=uses_dp, history=history)
     parts = holdout.sources
     warnings += holdout.notices
+    is_held_out: list[bool] = []
+    for datasets in parts:
+        test = datasets["test"]
+        is_held_out += test.columns.get(HELD_OUT_COLUMN, np.ones(len(test), bool)).tolist()
+        datasets["test"] = test.with_columns(**{HELD_OUT_COLUMN: None})
     if labels_config.keep is None:
         _check_test_labels(renamed, tuple(table.inherited))
     splits = {
@@ -175,6 +184,8 @@ def load_corpus(
         warnings=(*warnings, *value_warnings, *coordinate_warnings),
         has_given_test_set=any("test" in source.tables for source in sources),
         test_keys=holdout.test_keys,
+        is_held_out=tuple(is_held_out),
+        ordered_domains=holdout.ordered_domains,
         class_table=numbered.with_settings(labels_config),
     )
 

@@ -21,7 +21,7 @@ from fedkd.data.samples import Samples, concat_datasets, format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.corpus import Corpus, load_corpus
-from fedkd.data.split.given import find_copies
+from fedkd.data.split.exposure import describe_exposure, find_seen
 from fedkd.data.split.holdout import History
 from fedkd.data.split.independent import find_time_order
 from fedkd.data.split.keys import derive_keys, describe_keys
@@ -60,6 +60,7 @@ class ClientDataset:
         fold_keys: With ``data.cv``, the split key of each training sample. They come from before
             the partition, which may deal the samples of one recording to several clients.
         test_keys: The split key of each test sample, if any keys were derived.
+        exposure: Each test sample's kind in :mod:`fedkd.data.split.exposure`.
     """
 
     name: str
@@ -67,6 +68,16 @@ class ClientDataset:
     test: Samples
     fold_keys: tuple[str, ...] = ()
     test_keys: tuple[str, ...] = ()
+    exposure: tuple[int, ...] = ()
+
+    def select_tests(self, rows: Int64Array) -> ClientDataset:
+        """Return this client with only the test samples at these indices."""
+        return replace(
+            self,
+            test=self.test.select(rows),
+            test_keys=_select(self.test_keys, rows),
+            exposure=_select(self.exposure, rows),
+        )
 
 
 @dataclass(frozen=True)
@@ -91,6 +102,7 @@ class FederatedData:
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
         signal_to_noise: What the clients' sizes and budgets give as ``Facts.signal_to_noise``.
         class_table: The numbers and other names by which the user knows the classes.
+        ordered_domains: The domains whose time series are split sample by sample, as under DP.
     """
 
     class_names: tuple[str, ...]
@@ -109,6 +121,7 @@ class FederatedData:
     uses_dp: bool = False
     signal_to_noise: float | None = 0.0
     class_table: ClassTable = NO_CLASSES
+    ordered_domains: frozenset[str] = frozenset()
 
     def with_drafted_schema(self, schema: DataSchema) -> FederatedData:
         """Read all tables with a schema that was drafted from the clients' training sets.
@@ -241,8 +254,13 @@ def _split(
     if clients.partition.by == "source":
         clients = clients.model_copy(update={"names": source_names(data, private)})
     partitions = partition(private, test, clients, seed)
-    fold_keys, notices = _fold_keys(private, uses_dp=uses_dp) if data.cv else ((), [])
+    fold_keys, notices = _fold_keys(private) if data.cv and not uses_dp else ((), [])
     warnings += notices
+    ordered = find_time_order([private]) if data.cv and uses_dp else corpus.ordered_domains
+    trained = [private, server_data.samples] if server_data else [private]
+    # Any other split has kept near copies together.
+    is_seen = find_seen(test, trained, finds_near=uses_dp or corpus.has_given_test_set)
+    exposure = describe_exposure(test, np.array(corpus.is_held_out, bool), is_seen, ordered)
     datasets = tuple(
         ClientDataset(
             part.name,
@@ -250,6 +268,7 @@ def _split(
             test.select(part.test),
             _select(fold_keys, part.train),
             _select(corpus.test_keys, part.test),
+            _select(exposure, part.test),
         )
         for part in partitions
     )
@@ -272,7 +291,6 @@ def _split(
             message = f"Domains without private samples get no client: {format_truncated(empty)}."
             warnings.append(Notice(message, code="empty_domains", domains=empty))
     warnings += _find_unassigned(partitions, private, test)
-    warnings += _find_test_overlap(private, test)
     warnings += _find_shared_groups(datasets, data.group_column)
     warnings += _find_degenerate_clients(datasets, len(corpus.class_names))
     if server_data is not None:
@@ -291,19 +309,18 @@ def _split(
         has_given_test_set=corpus.has_given_test_set,
         class_table=corpus.class_table,
         uses_dp=uses_dp,
+        ordered_domains=ordered,
     )
 
 
-def _fold_keys(private: Samples, *, uses_dp: bool) -> tuple[tuple[str, ...], list[Notice]]:
-    """Return the split keys for cross-validation, which has none under DP, and any notices."""
-    if uses_dp:
-        return (), find_time_order([private])
+def _fold_keys(private: Samples) -> tuple[tuple[str, ...], list[Notice]]:
+    """Return the split keys for cross-validation, and any notices."""
     (keys,) = derive_keys([private])
     return keys.values, describe_keys([keys])
 
 
-def _select(keys: tuple[str, ...], rows: Int64Array) -> tuple[str, ...]:
-    return tuple(map(keys.__getitem__, rows.tolist())) if keys else ()
+def _select[T](values: tuple[T, ...], rows: Int64Array) -> tuple[T, ...]:
+    return tuple(map(values.__getitem__, rows.tolist())) if values else ()
 
 
 def _shift_labels(client: ClientDataset, shift: int, num_classes: int) -> ClientDataset:
@@ -360,17 +377,6 @@ def _find_unassigned(
                 Notice(message, code="unassigned_samples", split=kind, count=len(unassigned))
             )
     return warnings
-
-
-def _find_test_overlap(private: Samples, test: Samples) -> list[str]:
-    count = int(find_copies(test, private).sum())
-    message = (
-        f"{count} test samples also occur in the clients' training data, which raises the scores. "
-        "Remove them from one of the two."
-    )
-    return (
-        [Notice(message, code="train_test_overlap", shareable=True, count=count)] if count else []
-    )
 
 
 def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) -> list[str]:

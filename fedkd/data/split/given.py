@@ -9,10 +9,10 @@ from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.data.readers.sources import ResolvedSource, Source, read_source
 from fedkd.data.readers.tables import SPLIT_ROLE, ColumnNames, Table
 from fedkd.data.samples import Columns, Samples, concat_datasets, find_coincidences
-from fedkd.data.split.independent import describe_unscored, select_new
 from fedkd.data.types.table import TableRows
 from fedkd.errors import DataError, Notice
 
+HELD_OUT_COLUMN = "held out"  # whether a given test sample was also in a training file
 MAX_UNTESTED = 0.1  # of a training set, up to which it counts as the test set itself
 
 
@@ -128,25 +128,22 @@ def drop_tested(train: Samples, test: Samples) -> tuple[Samples, list[Notice]]:
 def separate_tests(sources: Sequence[dict[str, Samples]], *, uses_dp: bool) -> list[Notice]:
     """Remove what the sources' training splits share with any given test split, in place.
 
-    Under DP, no sample may decide whether another is trained on, so the test splits lose it. Near
-    copies stay either way, or DP would be scored on harder samples, and seem to cost more.
+    The column ``HELD_OUT_COLUMN`` then marks those test samples. Under DP, no sample may decide
+    whether another is trained on, so nothing is removed.
     """
     given = [splits for splits in sources if "test" in splits]
-    tests = [splits["test"] for splits in given]
     if not given:
         return []
-    test = concat_datasets(tests)
-    if uses_dp:
-        train = concat_datasets([splits["train"] for splits in sources])
-        scored = select_new(tests, ~find_copies(test, train))
-        for splits, own in zip(given, scored, strict=True):
-            splits["test"] = own
-        count = sum(map(len, tests)) - sum(map(len, scored))
-        return describe_unscored(count, sum(map(len, scored)))
+    test = concat_datasets([splits["test"] for splits in given])
+    is_shared = np.zeros(len(test), bool)
     notices = []
     keys = set(test.record_keys)
-    for splits in sources:
+    for splits in () if uses_dp else sources:
         if not keys.isdisjoint(splits["train"].record_keys):  # This is quick for many sources.
+            is_shared |= find_copies(test, splits["train"])
             splits["train"], found = drop_tested(splits["train"], test)
             notices += found
+    ends = np.cumsum([len(splits["test"]) for splits in given])
+    for splits, own in zip(given, np.split(is_shared, ends[:-1]), strict=True):
+        splits["test"] = splits["test"].with_columns(**{HELD_OUT_COLUMN: own})
     return notices

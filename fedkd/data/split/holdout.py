@@ -9,12 +9,7 @@ import numpy as np
 from fedkd._utils.arrays import BoolArray, Int64Array
 from fedkd.columns.cells import factorize
 from fedkd.data.samples import Samples, hash_texts, largest_remainder
-from fedkd.data.split.independent import (
-    describe_unscored,
-    draw_positions,
-    drop_leaked,
-    find_time_order,
-)
+from fedkd.data.split.independent import draw_positions, find_time_order
 from fedkd.data.split.keys import SplitKeys, derive_keys, describe_keys, site_rows
 from fedkd.errors import DataError, Notice
 
@@ -33,13 +28,15 @@ class Holdout:
 
     Attributes:
         sources: The splits of each source.
-        notices: What was kept together or left out.
+        notices: What was kept together.
         test_keys: The split key of each source's test samples in turn, if any keys were derived.
+        ordered_domains: The domains whose time series were split sample by sample, as under DP.
     """
 
     sources: list[Splits]
     notices: Sequence[Notice] = ()
     test_keys: tuple[str, ...] = ()
+    ordered_domains: frozenset[str] = frozenset()
 
 
 def add_test_splits(
@@ -62,16 +59,10 @@ def add_test_splits(
     Raises:
         DataError: If earlier students have trained on all samples that could be tested on.
     """
-    parts = [splits[name] for name in ("train", "test") for splits in sources if name in splits]
-    pasts = history(parts) if history and test_size else None
+    pasts = history([splits["train"] for splits in sources]) if history and test_size else None
     if pasts is None:
         return _hold_out(sources, [None] * len(sources), test_size, seed, uses_dp=uses_dp)
-    given = iter(pasts[len(sources) :])
-    unseen = [dict(splits) for splits in sources]
-    for splits in unseen:
-        if "test" in splits:
-            splits["test"] = splits["test"].select(np.flatnonzero(next(given) != SEEN))
-    holdout = _hold_out(unseen, pasts[: len(sources)], test_size, seed, uses_dp=uses_dp)
+    holdout = _hold_out(sources, pasts, test_size, seed, uses_dp=uses_dp)
     if not any(len(splits["test"]) for splits in holdout.sources):
         raise DataError(
             "An earlier student has trained on all samples that could be held out, so any score on "
@@ -117,16 +108,7 @@ def _hold_out(
     for part, mask in zip(whole, masks, strict=True):
         for row, person in enumerate(part.group):
             mask[row] = is_tested.setdefault(person, mask[row])
-    divided = _divide(sources, masks)
-    if has_groups:
-        return Holdout(divided)
-    own = [new for old, new in zip(sources, divided, strict=True) if "test" not in old]
-    tests = drop_leaked([splits["train"] for splits in divided], [splits["test"] for splits in own])
-    for splits, test in zip(own, tests, strict=True):
-        splits["test"] = test
-    num_scored = sum(map(len, tests))
-    notes = describe_unscored(int(sum(mask.sum() for mask in masks)) - num_scored, num_scored)
-    return Holdout(divided, [*notes, *find_time_order(whole)])
+    return Holdout(_divide(sources, masks), ordered_domains=find_time_order(whole))
 
 
 def _split_by_keys(

@@ -19,6 +19,7 @@ from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_proba
 from fedkd.pipeline.rounds import RoundsResult
 from fedkd.results.parent_scores import ALL_SITES, EARLIER_SITES
+from fedkd.results.seed_warnings import find_upper_bound
 from fedkd.students.parent.student import Parent
 
 # A class is named as forgotten if it loses this much recall, and at least this many samples.
@@ -87,8 +88,7 @@ def compare_with_parent(
     """
     run = parent.run
     is_deployed = run.deployment.is_file()
-    # No job trains on the server's test set.
-    is_known = is_deployed or run.parent_overlap.is_file()
+    is_known = not find_upper_bound(run.read_manifest().warning_codes)
     name = read_ancestors(run)[0].job
     sentences = [f"The student continues that of {'job' if is_deployed else 'run'} {name}."]
     records: Records = []
@@ -108,7 +108,7 @@ def compare_with_parent(
     elif not (run.folds.is_dir() or run.parent_test.is_file()):
         sentences.append("The server has no test set or validation to compare them on.")
     if run.parent_test.is_file():
-        sentences.append(_compare_at_earlier_sites(parent, student, records))
+        sentences.append(_compare_at_earlier_sites(parent, student, records, is_known=is_known))
     elif test_probs is not None and not is_deployed and _lacks_old_classes(parent):
         sentences.append("The test set lacks some of the old classes, so they are not checked.")
     if records:
@@ -140,11 +140,13 @@ def _compare_on_test_set(
 
 
 @single_thread()
-def _compare_at_earlier_sites(parent: Parent, student: Path, records: Records) -> str:
+def _compare_at_earlier_sites(
+    parent: Parent, student: Path, records: Records, *, is_known: bool
+) -> str:
     """Describe the test samples of earlier runs, and add their scores to ``records``."""
     data = Samples.read(parent.run.parent_test)
     after = predict_proba(load_classifier(student, parent.run.cache.root), data.inputs)
     both = _BothStudents.of(parent, data.inputs, after, data.label)
     rows = np.ones(len(data), bool)
     records += both.score(EARLIER_SITES, rows)
-    return f"At the earlier sites: {both.describe(rows, data.group)}"
+    return f"At the earlier sites: {both.describe(rows, data.group, is_unseen=is_known)}"

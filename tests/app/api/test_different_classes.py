@@ -136,7 +136,7 @@ def test_update_from_one_site_adds_its_class_and_keeps_those_that_it_lacks(is_br
 def test_no_gain_is_reported_over_a_teacher_that_may_know_the_test_set():
     sites = [tickets(own, 300, seed) for seed, own in enumerate(OWN)]
     result = fit(sites, {"run.baselines": True}, teachers=[trained(sites[0]), "bow", "bow"])
-    assert list(result.sites.note == "teacher may know the test set") == [True, False, False]
+    assert list(result.sites.num_test_samples == 0) == [True, False, False]
     assert result.sites.student_gain.isna().tolist()[0]
 
 

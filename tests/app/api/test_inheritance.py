@@ -1,6 +1,7 @@
 """An update is as private as its parent, and reads its data as the parent did."""
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -8,6 +9,7 @@ import pandas as pd
 import pytest
 
 import fedkd
+from fedkd.app.report.verdict import BOUND_CAPTION, NO_FAIR_SCORE
 from fedkd.data.types.storage import read_keys
 from fedkd.errors import ModelError, PolicyError, ScenarioError
 from fedkd.federation.ancestors import read_lineage
@@ -211,11 +213,20 @@ def test_child_is_tested_on_half_of_the_few_new_rows_or_not_at_all():
     parent = fit([old], "verdict", {"data.test_size": 0}, algorithm="one-shot")
     child = fit([pd.concat([old, new])], parent=parent)
     assert rows_of(child, "test") < set(new.body) and len(rows_of(child, "test")) == 20
-    assert "few_unseen_samples" in codes(child.warnings)
+    assert not child.upper_bound
     for options in ({}, {"cv": 2}):
         again = fit([old], parent=parent, **options)
         assert "accuracy" not in again.metrics and "few_unseen_samples" in codes(again.warnings)
-    assert "unknown_parent_rows" in codes(fit([old], parent=parent.student).warnings)
+    assert "few_unseen_samples" in codes(fit([old], parent=parent.student).warnings)
+    parent.student.save("saved")
+    shutil.rmtree(parent.folder)  # Only its run knows its rows.
+    blind = fit([pd.concat([old, new])], parent="saved")
+    assert "upper_bound" in codes(blind.warnings) and not blind.comparison.unseen.any()
+    assert blind.metrics.columns.name == "upper bound"
+    card = (blind.seeds[0].main_student / "README.md").read_text("utf-8")
+    assert "model-index" not in card
+    for view in (" ".join(str(blind).split()), card, blind.report.read_text("utf-8")):
+        assert NO_FAIR_SCORE in view and BOUND_CAPTION in view
 
 
 def test_only_a_student_with_dp_keeps_samples_to_replay():

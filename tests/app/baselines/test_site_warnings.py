@@ -9,7 +9,8 @@ import fedkd
 from fedkd.app.baselines import site_comparison
 from fedkd.app.report.opening import site_gains
 from fedkd.app.report.site_summary import significant_errors, summarize_sites
-from fedkd.app.report.sites_text import format_sites, site_headline, site_warnings
+from fedkd.app.report.sites_text import format_sites, site_warnings
+from fedkd.app.report.verdict import site_headline
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.metrics.site_scores import compare_on_site, find_count_error, find_limitation
 from fedkd.results.seed_result import SeedResult
@@ -66,18 +67,6 @@ def test_site_is_named_if_only_its_personalized_model_loses(tmp_path, confidence
     sites = {"positive": 1, "clients": {"site": vars(site) | {"weight": 0.5}}}
     result = SeedResult(RunDirectory(tmp_path), 0, {}, class_names=["no", "yes"], sites=sites)
     assert [notice.details["sites"] for notice in site_warnings([result])] == expected
-
-
-@pytest.mark.parametrize(("other", "expected"), [([0, 0, 30], (1.5, 0.5)), ([9, 9, 1], None)])
-def test_verdict_opens_with_the_common_classes_that_sites_lack(other, expected):
-    labels = np.arange(60) % 2
-    models = {"own": np.eye(3)[labels], "student": np.eye(3)[labels * 2]}
-    site = compare_on_site(models | {"personalized": models["own"]}, labels)
-    seed = {"clients": {"north": vars(site) | {"weight": 0.5}}}
-    sites = summarize_sites([seed], "abc", [[15, 15, 0], other])
-    (verdict,) = site_headline(sites)
-    assert sites.own_classes == expected and verdict.details["verdict"] == "loses"
-    assert verdict.startswith("The student has 3 classes." if expected else "On average")
 
 
 def test_sites_that_are_too_small_for_an_interval_are_judged_together(tmp_path, monkeypatch):

@@ -23,7 +23,7 @@ from fedkd.app.deploy.scheduler import prepare_job
 from fedkd.app.engines.inline import InlineGrid
 from fedkd.app.report.leakage import describe_sent
 from fedkd.app.report.page import write_report
-from fedkd.app.run.job_export import export_job
+from fedkd.app.run.job_export import describe_export, export_job
 from fedkd.app.scenario.load import dump_scenario, read_scenario
 from fedkd.errors import (
     ArgumentError,
@@ -136,7 +136,11 @@ def test_export_lists_every_drafted_column_and_has_no_path(result):
     columns = SITES["east"].columns.drop("outcome")
     assert details(notices, "derived_value", "title") >= {f"column {c!r}" for c in columns}
     assert not details(notices, "differs", "key")
-    assert sorted(file.name for file in Path("other").iterdir()) == ["job.toml", "schema.json"]
+    names = sorted(file.name for file in Path("other").iterdir())
+    assert names == ["REVIEW.txt", "job.toml", "schema.json"]
+    printed = describe_export(Path("other"), notices)
+    assert len(printed.splitlines()) == 2 and "other/REVIEW.txt" in printed
+    assert all(repr(column) in Path("other/REVIEW.txt").read_text() for column in columns)
     assert "/" not in Path("other/job.toml").read_text()
     fedkd.plan("other/job.toml")
     with raises(ArgumentError, key="folder"):

@@ -70,7 +70,7 @@ def test_plan_warns_about_sizes_far_from_the_data(scenario, size, num_warnings):
 def test_plan_warns_if_the_test_set_may_be_the_teachers_training_data(scenario):
     def warns(overrides):
         plan = fedkd.plan(scenario, {"data.transfer.from": "train", **overrides})
-        return "teacher_may_know_test_set" in codes(plan.warnings)
+        return "upper_bound" in codes(plan.warnings)
 
     splits = {"train": reviews(100, "a"), "test": reviews(20, "b")}
     assert warns({"data.transfer.max_samples": 10})

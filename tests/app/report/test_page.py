@@ -17,8 +17,8 @@ from fedkd.app.report.charts.svg import draw_svg
 from fedkd.app.report.layout import write_page
 from fedkd.app.report.page import write_report
 from fedkd.app.report.parts import mark_code
+from fedkd.app.report.result_warnings import describe_outliers
 from fedkd.app.report.sections.risk import ranking_curves, risk_groups
-from fedkd.app.report.summary_text import describe_outliers
 from fedkd.results.formatting import format_model
 from fedkd.results.seed_result import load_labels, load_predictions, load_results
 from fedkd.transport.ground_cost import LabelSpace

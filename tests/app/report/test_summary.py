@@ -9,8 +9,9 @@ import pytest
 from scipy import stats
 
 from fedkd.app.report.page import client_tables, compare_with_controls
+from fedkd.app.report.result_warnings import describe_loss_to_alone
 from fedkd.app.report.summary import summarize, summary_to_dict
-from fedkd.app.report.summary_text import describe_loss_to_alone, headline
+from fedkd.app.report.summary_text import headline
 from fedkd.errors import DataError, Notice
 from fedkd.metrics.bootstrap import BOOTSTRAP_ERROR
 from fedkd.metrics.scores import METRIC_NAMES

@@ -17,10 +17,11 @@ from fedkd.app.report.sections.scores import scores_section
 from fedkd.app.report.summary import summarize
 from fedkd.app.report.summary_text import local_baseline
 from fedkd.app.report.terminal.table import format_field, print_table
-from fedkd.app.run.run_result import MAX_WARNINGS, RunResults
+from fedkd.app.run.run_result import RunResults
 from fedkd.errors import Notice
 from fedkd.federation.run_lookup import completed_seeds, record_last_run
 from fedkd.results.seed_result import load_results
+from fedkd.results.seed_warnings import MAX_WARNINGS
 from tests.app.report.fake_run import METHODS, write_fake_run
 
 HEADER = ["", "accuracy", "Δ to cross-entropy"]
@@ -88,7 +89,7 @@ def test_table_truncates_long_names_but_not_numbers(
 def test_results_table_lists_students_between_baselines_in_80_columns(five_seeds, capsys) -> None:
     print_results(five_seeds)
     _, *lines = capsys.readouterr().out.split("\n\n")[0].splitlines()
-    assert [line.split("  ")[0] for line in lines] == ["each client alone", *METHODS, "pooled data"]
+    assert [line.split("  ")[0] for line in lines] == ["each site alone", *METHODS, "pooled data"]
     assert max(map(cell_len, lines)) <= 80
 
 
@@ -166,7 +167,9 @@ def test_ordinary_summary_is_short_and_compares_three_models_on_two_test_sets(tm
     changes = {"methods": {"knot": scores(0.7, 0.8)}, "baselines": baselines, "warnings": []}
     write_json(file, read_json(file) | changes | {"clients": {"a": {}, "b": {}}})
     print_results(tmp_path)
-    lines = capsys.readouterr().out.splitlines()
+    verdict, _, rest = capsys.readouterr().out.partition("\n\n")
+    assert re.findall(r"\d\.\d+", verdict) == ["0.700", "0.500", "0.900"]
+    lines = rest.splitlines()
     cells = [float(cell) for line in lines[1:4] for cell in line.split()[-2:]]
     assert cells == [0.5, 0.6, 0.7, 0.8, 0.9, 1.0]
     assert len(lines) <= 12 and lines[-1].endswith("report.html")
@@ -227,6 +230,8 @@ def test_summary_warns_of_miscalibration_beyond_chance(tmp_path, capsys, error, 
     write_json(file, result)
     print_results(tmp_path)
     assert ("ECE 0.234" in capsys.readouterr().out) == warns
+    warnings = RunResults(tmp_path, tuple(completed_seeds(tmp_path)), Path("report.html")).warnings
+    assert ("miscalibrated" in {text.code for text in warnings}) == warns
 
 
 def test_wrapping_keeps_code_on_one_line_and_escapes_control_characters():

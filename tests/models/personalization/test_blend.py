@@ -7,7 +7,8 @@ from scipy.stats import norm
 
 from fedkd.app.report.opening import site_gains
 from fedkd.app.report.site_summary import summarize_sites
-from fedkd.app.report.sites_text import format_sites, print_site, site_findings, site_headline
+from fedkd.app.report.sites_text import describe_chance, format_sites, print_site, site_findings
+from fedkd.app.report.verdict import site_headline
 from fedkd.metrics.site_scores import compare_on_site
 from fedkd.models.personalization.blend import assign_folds, fit_blend, fit_intercept
 
@@ -113,7 +114,8 @@ def test_gain_within_chance_is_unclear_whatever_its_sign(worse):
 def test_gain_of_a_student_that_ranks_at_chance_is_qualified(student, is_chance):
     site = entry(own=3 * NOISE, student=student, personalized=student)
     sites = summarize_sites([{"positive": 1, "clients": {"a": site}}], ["alive", "dead"])
-    details = {notice.code: notice.details for notice in site_headline(sites)}
+    notices = (*site_headline(sites), *describe_chance(sites, "student"))
+    details = {notice.code: notice.details for notice in notices}
     assert sites.names("student", "gains") == ["a"]
     assert ("site_chance_level" in details) == is_chance
     assert (details["site_gain"]["verdict"] == "gains") != is_chance

@@ -1,7 +1,7 @@
 """Personalize a student in a client's directory, and compare it with the client's own model."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, chdir
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -9,21 +9,29 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import numpy as np
+
 from fedkd._utils.arrays import AnyArray, Float64Array
 from fedkd._utils.file_access import check_writable
+from fedkd._utils.files import write_text
 from fedkd._utils.locks import file_lock
 from fedkd._utils.plugins import load_plugins
 from fedkd.app.baselines.site_comparison import (
     PersonalizationInputs,
     read_selection,
     read_test_targets,
-    score_site,
 )
-from fedkd.app.deploy.approval.decisions import approved_jobs
+from fedkd.app.baselines.site_outcomes import score_sites
+from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
+from fedkd.app.deploy.status import verdict_file
 from fedkd.app.deploy.students.fetch import relink
 from fedkd.app.deploy.students.job_order import submission_time
+from fedkd.app.prepare.fairness import has_enough
+from fedkd.app.report.site_summary import summarize_sites
+from fedkd.app.report.verdict import site_headline
 from fedkd.app.run.task_type import task_from_student
 from fedkd.cache.text_embeddings import share_embeddings
+from fedkd.data.split.exposure import find_seen
 from fedkd.distillation.classifier import TrainedClassifier
 from fedkd.distillation.personalize import PersonalizedStudent, fit_personalized
 from fedkd.errors import DataError, FedkdError, ModelError, rescope_error_key
@@ -35,7 +43,10 @@ from fedkd.federation.deployment_settings import (
     STUDENT_LINK,
 )
 from fedkd.federation.run_lookup import completed_seeds
+from fedkd.federation.splits import Splits
+from fedkd.metrics.site_scores import UNFAIR_TEST_SET
 from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClassifier
+from fedkd.results.seed_result import read_result
 
 logger = logging.getLogger(__name__)
 MODELS_DIR = "models"
@@ -54,6 +65,7 @@ class ClientFiles:
             personalization got from later reply times, or from the disk quota.
         test_target: In a simulation, the test set's unbinned target, shape (num_samples,).
         selection: In a simulation, the run's choice of the client's own model, if it made one.
+        has_fair_tests: False if a simulation's scores are only upper bounds.
     """
 
     data: Path
@@ -62,6 +74,7 @@ class ClientFiles:
     cache: Path | None = None
     test_target: Float64Array | None = None
     selection: Mapping[str, AnyArray] = field(default_factory=dict)
+    has_fair_tests: bool = True
 
 
 def find_client(folder: Path, name: str | None, student: Path | None) -> ClientFiles:
@@ -86,7 +99,13 @@ def find_client(folder: Path, name: str | None, student: Path | None) -> ClientF
         target = read_test_targets(seed).get(index)
         selection = read_selection(seed, index)
         return ClientFiles(
-            seed.client(index), student, Path.cwd(), seed.cache.root, target, selection
+            seed.client(index),
+            student,
+            Path.cwd(),
+            seed.cache.root,
+            target,
+            selection,
+            not read_result(seed).upper_bound,
         )
     return _find_deployed_client(folder, student)
 
@@ -172,22 +191,49 @@ def personalize_client(
             raise ModelError(message, key="student", value=list(student.class_names))
         site = PersonalizationInputs.read(files.data, student.spec, files.cache)
         site = replace(site, selection=files.selection).with_test_target(files.test_target)
+        is_fair = files.has_fair_tests
+        if config.deployed:  # A simulation has already chosen its test samples.
+            site, is_fair = _keep_fair_tests(site, files)
         result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
         own = None
         if recipe is None:
-            own = site.predict_pretrained()
+            own = site.predict_pretrained(site.test.inputs)
         elif len(site.test):
             fitted = result.model.own if isinstance(result.model, PersonalizedClassifier) else None
             own = site.predict(fitted or recipe.fit(site.train), site.test.inputs)
         positive = student.rule.positive
         shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
         outcomes = site.outcomes(shared, own, personalized, result.blend)
-        entry = score_site([outcomes], positive, student.bins)
+        unfair = {} if is_fair else {config.name: UNFAIR_TEST_SET}
+        comparison = score_sites({config.name: [outcomes]}, positive, student.bins, unfair)
         # A new directory only appears once it is complete, since a service may be stopped.
         saved = target if target.exists() else Path(staging) / "model"
         result.save(saved)
         saved.rename(target)
-    return result, {"positive": positive, "clients": {config.name: entry}}
+    return result, comparison
+
+
+def _keep_fair_tests(
+    site: PersonalizationInputs, files: ClientFiles
+) -> tuple[PersonalizationInputs, bool]:
+    """Drop the test samples that its jobs have seen, if enough remain. Also return whether so."""
+    if not len(site.test):
+        return site, True
+    job = approved_job(files.base, files.data.parent.name)
+    earlier = Splits(files.data.parents[1]).look_up(
+        job.ancestors if job else (), files.data / "test.jsonl"
+    )
+    is_fair = ~(find_seen(site.test, [site.train]) | earlier["trained"])
+    if not has_enough(is_fair):
+        return site, False
+    return replace(site, test=site.test.select(np.flatnonzero(is_fair))), True
+
+
+def describe_gain(comparison: Mapping[str, Any], class_names: Sequence[str]) -> str:
+    """Return the verdict on the comparison that :func:`personalize_client` has made."""
+    sites = summarize_sites([comparison], class_names)
+    assert sites is not None
+    return " ".join(site_headline(sites))
 
 
 def save_client_model(folder: Path, student: Path) -> None:
@@ -208,7 +254,9 @@ def save_client_model(folder: Path, student: Path) -> None:
     with file_lock(folder / STATE_DIR / "models.lock"):
         try:
             if not (target / BLEND_FILE).is_file():
-                model, _ = personalize_client(find_client(folder, None, student), target)
+                model, comparison = personalize_client(find_client(folder, None, student), target)
+                verdict = describe_gain(comparison, model.class_names)
+                write_text(verdict_file(target), verdict)
                 level = logging.INFO if model.blend.intercept else logging.WARNING
                 logger.log(level, "Saved this client's model in %s. %s", target, model.describe())
             relink(folder / MODEL_LINK, target)

@@ -12,10 +12,11 @@ from fedkd.app.report.sites_text import (
     site_findings,
     site_metrics,
 )
-from fedkd.metrics.site_scores import OWN, PERSONALIZED, STUDENT
-from fedkd.results.formatting import NOT_ESTIMABLE, format_interval, format_number
+from fedkd.metrics.site_scores import OWN, PERSONALIZED, RESTRICTED, STUDENT
+from fedkd.results.formatting import DASH, NOT_ESTIMABLE, format_interval, format_number
 
 _RATIO = "predicted_observed"
+_TITLES = MODELS | {RESTRICTED: "Restricted"}
 _CSS_CLASSES = {"gains": "good", "loses": "bad"}
 
 
@@ -38,9 +39,13 @@ def sites_section(sites: SiteSummary | None, *, has_left_models: bool) -> str:
     groups = {name: tuple(MODELS) for name in sites.columns}
     if sites.event:
         groups[_RATIO] = (STUDENT, PERSONALIZED)
+    if sites.all_classes:
+        groups = {"accuracy": (OWN, STUDENT, RESTRICTED, PERSONALIZED)}
     rows = [sites.mean, *sites.rows] if sites.mean.gains else list(sites.rows)
     cells = [(row, _cells(row, groups, sites)) for row in rows]
-    header = [f"{SITE_SPECS[n].title}: {MODELS[m]}" for n, models in groups.items() for m in models]
+    header = [
+        f"{SITE_SPECS[n].title}: {_TITLES[m]}" for n, models in groups.items() for m in models
+    ]
     csv = [["Site", "Verdict", "Gain", *header, "Test samples"]]
     for row, values in cells:
         csv.append([row.name, *(cell.text for cell in values for _ in range(cell.span))])
@@ -54,14 +59,34 @@ def sites_section(sites: SiteSummary | None, *, has_left_models: bool) -> str:
         metric=SITE_SPECS[sites.metric],
         rows=[(row.name, row not in sites.rows, values) for row, values in cells],
         csv=csv,
+        all_classes=_class_rows(sites.all_classes),
+        new_classes=_class_rows(sites.new_classes),
         metrics=[SITE_SPECS[name] for name in names],
         details=[_details(row, names) for row in sites.rows if row.scores],
     )
 
 
+def _class_rows(sites: SiteSummary | None) -> list[list[str]]:
+    """Tabulate each site's accuracies on all classes or on its new ones, after their mean."""
+    if sites is None:
+        return []
+    rows = [sites.mean, *sites.rows] if sites.mean.gains else list(sites.rows)
+    return [
+        [
+            row.name,
+            f"{row.num_classes:.0f}" if row.num_classes else DASH,
+            *(format_score(row, model, "accuracy", DASH) for model in MODELS),
+            row.limitation or format_gain(row, STUDENT, "accuracy"),
+            f"{row.num_samples:,.0f}",
+        ]
+        for row in rows
+        if row.num_samples
+    ]
+
+
 def _cells(row: SiteRow, groups: dict[str, tuple[str, ...]], sites: SiteSummary) -> list[Cell]:
-    verdict = row.verdict(STUDENT, sites.metric)
-    gain = format_gain(row, STUDENT, sites.metric)
+    verdict = row.verdict(sites.rival, sites.metric)
+    gain = format_gain(row, sites.rival, sites.metric)
     cells = [Cell(verdict, _CSS_CLASSES.get(verdict, "")), Cell(gain)]
     if verdict == "not estimable":
         cells = [Cell(f"{NOT_ESTIMABLE}: {row.limitation}", "unknown", 2)]

@@ -64,8 +64,7 @@ def describe_rows(results: Sequence[SeedResult]) -> dict[str, tuple[str, str]]:
 
 def describe_teacher_models(result: SeedResult) -> list[str]:
     """Name the clients' models and the rounds that use each, unless all rounds train one model."""
-    ledger = result.folder.records("ledger")
-    taught = {e["client"] for e in ledger if e.get("request", "").startswith(f"{TEACHING}/")}
+    taught = _teaching_clients(result)
     groups = defaultdict(list)
     for name, client in result.clients.items():
         if "model" not in client or not result.has_teachers or result.has_private_rounds:
@@ -81,6 +80,32 @@ def describe_teacher_models(result: SeedResult) -> list[str]:
     if len(groups) == 1 and all(c["model"] == c["round_model"] for c in result.clients.values()):
         return []
     return [f"{format_truncated(names)}: {text}" for text, names in groups.items()]
+
+
+def summarize_teachers(result: SeedResult) -> str:
+    """Say the same in plain words and without settings, or return "" if there is nothing to say."""
+    if not describe_teacher_models(result):
+        return ""
+    kinds = defaultdict(list)
+    for name, client in result.clients.items():
+        kinds[client.get("kind") or client["teacher"]].append(name)
+    places = [
+        f"{kind} at {names[0] if len(names) == 1 else f'{len(names)} sites'}"
+        for kind, names in kinds.items()
+    ]
+    text = f"{format_truncated(places)}."
+    taught = _teaching_clients(result)
+    models = [client for name, client in result.clients.items() if name in taught]
+    if count := sum(client["round_model"] != client["model"] for client in models):
+        sites = "1 site trains" if count == 1 else f"{count} sites train"
+        text += f" After round 1, {sites} a copy of the student instead."
+    return text
+
+
+def _teaching_clients(result: SeedResult) -> set[str]:
+    """Return the clients that have taught in an anchored round."""
+    ledger = result.folder.records("ledger")
+    return {e["client"] for e in ledger if e.get("request", "").startswith(f"{TEACHING}/")}
 
 
 def _alternatives(texts: Iterable[str]) -> str:
