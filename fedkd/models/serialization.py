@@ -37,6 +37,7 @@ README_FILE = "README.md"
 EXPERIENCE_FILE = "experience.json"  # of a student with a parent: the samples behind each class
 SETTINGS_FILE = "settings.json"  # of a run's student: the settings that an update inherits
 REPLAY_FILE = "replay.json"  # of a student with DP: synthetic samples for an update to replay
+LOST_KEY = "lost_classes"  # in the front matter of a model card
 BATCH_SIZE_KEY = "max_batch_size"  # in the metadata of a user's module
 CARD = tomllib.loads(Path(__file__).with_name("model_card.toml").read_text("utf-8"))
 ONNX_USAGE: str = CARD["onnx_usage"]
@@ -158,7 +159,7 @@ def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
     kind = metadata.kind
     if kind == "personalized":  # A blend reads the same inputs as the student inside it.
         metadata = read_metadata(folder / "student")
-    about = f"Classes, in output order: {', '.join(map(markdown_code, class_names))}."
+    about = _list_classes(class_names)
     texts = '[("a text", "its pair")]' if metadata.values.get("pairs") else '["a text"]'
     input_type = metadata.values.get("format", {}).get("input_type")  # of a user's module
     modality, example = CARD["inputs"].get(input_type or metadata.kind, ("text", texts))
@@ -168,6 +169,28 @@ def write_classifier_readme(folder: Path, class_names: Sequence[str]) -> None:
         call = markdown_code(f"fedkd.register(factory, {name!r})")
         about += f"\n\nThe module's code is not included. Before loading it, call {call}."
     write_readme(folder, title, about, code.format(example), task=f"{modality}-classification")
+
+
+def _list_classes(class_names: Sequence[str], lost: Sequence[str] = ()) -> str:
+    outputs = ("(unused)" if name in lost else markdown_code(name) for name in class_names)
+    return f"Classes, in output order: {', '.join(outputs)}."
+
+
+def drop_lost_classes(folder: Path, class_names: Sequence[str], lost: Sequence[str]) -> None:
+    """Take the classes that a student has not learned off its card's list. Their outputs stay."""
+    file = folder / README_FILE
+    listed = _list_classes(class_names), _list_classes(class_names, lost)
+    write_text(file, file.read_text(encoding="utf-8").replace(*listed))
+    text = f"No client taught it {', '.join(map(markdown_code, lost))}. It gives such samples "
+    update_readme(folder, {"Lost classes": f"{text}another class."}, {LOST_KEY: list(lost)})
+
+
+def read_lost_classes(folder: Path) -> list[str]:
+    """Return the classes that :func:`drop_lost_classes` has recorded in a card, if any."""
+    try:
+        return [name for name in read_card(folder)[0][LOST_KEY] if isinstance(name, str)]
+    except Exception:  # Users edit cards, down to their encoding and their YAML.
+        return []
 
 
 def write_readme(

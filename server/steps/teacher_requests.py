@@ -22,8 +22,10 @@ from fedkd.federation.releases.steps import Outputs, Scalars, TeacherProbabiliti
 from fedkd.federation.requests import STEP
 from fedkd.federation.server_view import Part, Total
 from fedkd.federation.step import Step
+from fedkd.pipeline.lost_classes import find_declared
 
 from ..context import RunContext
+from ..lost_classes import awaited_clients, require_classes
 from ..protocol import collect_chunks, collect_replies, collect_whole
 from ..requests import Request, require_quorum
 from .prediction_store import OutputStore, PredictionStore
@@ -62,15 +64,19 @@ class TeacherStep:
 
         return collect_replies(self.context.dispatcher, requests, parse, f"teachers: {name}")
 
-    def probabilities(self, release: TeacherProbabilities, history: str) -> Total:
+    def probabilities(
+        self, release: TeacherProbabilities, history: str, *, is_everyone_asked: bool
+    ) -> Total:
         """Store each teacher's probabilities or, under secure aggregation, their weighted mean.
 
         Args:
             release: The step's release.
             history: The chained hash of the co-distillation steps that the teachers have taken.
+            is_everyone_asked: Whether the round is for all clients, and not for a sample of them.
 
         Raises:
-            QuorumError: If the step is required, and too few clients deliver a chunk.
+            QuorumError: If the step is required, and too few clients deliver a chunk, or a deployed
+                job waits for the only teacher of a class.
         """
         context = self.context
         name = release.public_set
@@ -91,6 +97,8 @@ class TeacherStep:
         title = f"predicting {name} samples"
         collect_chunks(context.dispatcher, store, requests, title, quorum=self._num_required)
         if self.step.required:
+            if is_everyone_asked:
+                self._require_classes(store)
             self._warn_of_missing(store)
         return Total(tuple(self.sizes))
 
@@ -138,6 +146,13 @@ class TeacherStep:
                 hint += " Policies must allow teachers, unless `privacy.statistics_only` is set."
             raise QuorumError("No teacher trained.", key="clients.quorum", value=0, hint=hint)
         require_quorum("train", len(self.sizes), self.quorum)
+
+    def _require_classes(self, store: PredictionStore) -> None:
+        complete = {c: size for c, size in self.sizes.items() if not store.missing_chunks(c)}
+        if awaited := awaited_clients(self.context, complete):
+            declared = find_declared(store.load_predictions(complete))
+            if declared is not None:
+                require_classes(self.context, declared, awaited)
 
     def _warn_of_missing(self, store: PredictionStore) -> None:
         for client in self.sizes:

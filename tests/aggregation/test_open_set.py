@@ -216,7 +216,7 @@ def test_class_of_an_absent_client_is_reported(tmp_path):
     privacy = {"override": [{"clients": [0, 1], "min_train_samples": 10**6}]}
     clients = SHARDS | {"quorum": 2}
     folder = run(small(tmp_path, clients=clients, privacy=privacy, algorithm={"rounds": 1}))
-    assert "untaught_classes" in {event.get("code") for event in folder.records("events")}
+    assert "lost_classes" in {event.get("code") for event in folder.records("events")}
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ from fedkd.federation.protocol.messages import max_reply_bytes
 from fedkd.federation.protocol.roster import read_roster
 from fedkd.federation.requests import REQUESTS
 from fedkd.federation.run_directory import RunDirectory
-from fedkd.results.seed_warnings import describe_misfit, describe_shortfall
+from fedkd.results.seed_warnings import describe_shortfall, describe_warnings
 
 logger = logging.getLogger(__name__)
 
@@ -280,7 +280,7 @@ class Scheduler:
         else:
             job.error = ""
             warnings = {run.root.name: run.warnings() for run in runs}
-            job.warnings = describe_misfit(warnings)
+            job.warnings = describe_warnings(warnings)
             job.shortfall = describe_shortfall(warnings)
             if job.shortfall:
                 job.shortfall += _describe_refusals(job, clients)

@@ -284,12 +284,17 @@ def test_running_job_shows_why_a_participant_cannot_reply(queue, run):
     assert "b: HTTP 413" in queue.find(FIRST).detail
 
 
-def test_completed_job_shows_the_warning_about_wrong_labels(queue, task, run):
+def test_completed_job_shows_its_warnings_but_no_notes(queue, task, run):
     queue.step(ALL)
     run.warn(Notice("north-misfits", code="misfit_clients"))
-    run.warn(Notice("minor", code="minor"))
+    run.warn(Notice("silent", code="missing_predictions"))
+    run.warn(Notice("minor", code="early_stopping"))
     task.done.return_value = True
     queue.step(ALL)
     job = queue.find(FIRST)
-    assert (job.state, job.warnings, job.shortfall) == ("completed", ["north-misfits"], [])
+    assert (job.state, job.warnings, job.shortfall) == (
+        "completed",
+        ["north-misfits", "silent"],
+        [],
+    )
     assert "north-misfits" in str(job)

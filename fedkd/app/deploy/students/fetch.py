@@ -1,6 +1,7 @@
 """Download a completed job's students to a client. Nothing about its data is sent or spent."""
 
 import hashlib
+import logging
 import shutil
 from collections.abc import Mapping
 from contextlib import chdir, closing
@@ -12,8 +13,9 @@ from pydantic import ValidationError
 
 from fedkd._utils.disk import MIN_FREE_BYTES, disk_full_error, free_bytes
 from fedkd._utils.file_access import foreign_file_error
-from fedkd._utils.files import atomic_open, list_files, read_json_or_none, write_text
+from fedkd._utils.files import atomic_open, list_files, read_json_or_none, write_json, write_text
 from fedkd._utils.locks import file_lock
+from fedkd._utils.logs import printable
 from fedkd.app.deploy.approval.data_version import load_settings
 from fedkd.app.deploy.approval.decisions import approved_job, approved_jobs
 from fedkd.app.deploy.approval.job_checks import parse_job
@@ -24,19 +26,29 @@ from fedkd.app.deploy.students.download_checks import ApprovedJob, check_student
 from fedkd.app.deploy.students.job_order import StudentTimes, read_student_times, submission_time
 from fedkd.app.deploy.students.listing import LATEST, ListedFile, Listing
 from fedkd.app.scenario.config import Scenario
-from fedkd.errors import DeployError, ReleaseError, ScenarioError
+from fedkd.data.samples import format_truncated
+from fedkd.errors import DeployError, ModelError, ReleaseError, ScenarioError
 from fedkd.federation.deployment_settings import (
     DELIVERED_FILE,
     MEMBER_PATH,
     STATE_DIR,
     STUDENT_LINK,
+    STUDENT_NOTES_FILE,
     STUDENTS_DIR,
 )
 from fedkd.models import parse_model
 from fedkd.models.hf.hub import local_model_files
 from fedkd.models.safe_load import MAX_STUDENT_BYTES, weights_hash
-from fedkd.models.serialization import ADAPTER_DIR, COPY_DIR, WEIGHTS_FILE
+from fedkd.models.serialization import (
+    ADAPTER_DIR,
+    COPY_DIR,
+    WEIGHTS_FILE,
+    read_lost_classes,
+    read_metadata,
+)
 from fedkd.models.standalone import copy_local_checkpoints
+
+logger = logging.getLogger(__name__)
 
 
 def receive_students(folder: Path, job: str) -> list[Path]:
@@ -56,7 +68,8 @@ def fetch_students(
         job: ID of a completed job, which may precede the client's membership.
         link: When to point the link ``student`` at the first of them. With "chosen", the operator
             has asked for this job, and no other that has completed so far will replace it. With
-            "newest", the link moves only forward.
+            "newest", the link moves only forward. Only a job that the operator names can take a
+            class away from the student in service.
 
     Raises:
         DeployError: If the client has rejected the job, or the server has no student for it.
@@ -67,6 +80,7 @@ def fetch_students(
     """
     folder = folder.resolve()
     settings = load_settings(folder)
+    is_named = link == "chosen" and job != LATEST
     lock = file_lock(folder / STATE_DIR / "students.lock")
     try:
         with closing(connect(folder, settings).http) as http, chdir(folder), lock:
@@ -79,8 +93,7 @@ def fetch_students(
             _check_size(folder, listing, approved, settings.max_disk_mb * 10**6)
             students = [_store(http, folder, listing, run, approved) for run in listing.students]
             if times:
-                relink(folder / STUDENT_LINK, students[0])
-                times.save(folder)
+                _put_in_service(folder, listing, students[0], times, is_named=is_named)
             if approved:
                 write_text(folder / STATE_DIR / listing.job / DELIVERED_FILE, "")
     except httpx.TransportError as error:
@@ -89,6 +102,39 @@ def fetch_students(
         error.hint = "Tell the coordinator. The student was not accepted."
         raise
     return students
+
+
+def _put_in_service(
+    folder: Path, listing: Listing, student: Path, times: StudentTimes, *, is_named: bool
+) -> None:
+    """Link a student unless it has lost a class of the current one, and tell the operator."""
+    link = folder / STUDENT_LINK
+    lines = list(map(printable, listing.warnings))
+    lost = [] if is_named else _newly_lost(student, link)
+    if lost:
+        lines.append(
+            f"Its student lacks {printable(format_truncated(lost))}, so the earlier one stays in "
+            f"service. To replace that, run `fedkd deploy fetch DIR {listing.job}`."
+        )
+    else:
+        relink(link, student)
+        times.save(folder)
+    lines = [f"job {listing.job}: {line}" for line in lines]
+    for line in lines:
+        logger.warning("%s", line)
+    file = folder / STATE_DIR / STUDENT_NOTES_FILE
+    time = times.current.timestamp()
+    if is_named or time >= (read_json_or_none(file) or {}).get("submitted", time):
+        write_json(file, {"submitted": time, "lines": lines})
+
+
+def _newly_lost(student: Path, current: Path) -> list[str]:
+    lost = read_lost_classes(student)
+    try:
+        served = set(read_metadata(current).class_names if lost else ())
+    except ModelError:  # No classifier is in service.
+        return []
+    return sorted(served.intersection(lost).difference(read_lost_classes(current)))
 
 
 def _request_listing(http: httpx.Client, job: str) -> Listing:

@@ -12,6 +12,7 @@ from fedkd.federation.protocol.job import JobId
 from fedkd.federation.run_directory import MODEL_DIR, RunDirectory
 
 LATEST = "latest"  # in place of a job's ID
+MAX_WARNINGS = 50
 CHUNK_BYTES = 4_000_000  # This fits the smallest `max_message_mb`.
 # No pickles, code, hidden files or parent directories.
 _NAME = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}"
@@ -33,12 +34,14 @@ Files = Annotated[dict[FileName, ListedFile], Field(max_length=200)]
 class Listing(BaseModel):
     """The files of each run's student, by the name of the run. The main student comes first.
 
-    ``latest_submitted`` is the time of submission of the server's newest completed job.
+    ``latest_submitted`` is the time of submission of the server's newest completed job, and
+    ``warnings`` are this job's shortfalls and warnings.
     """
 
     job: JobId
     students: dict[RunName, Files] = Field(min_length=1, max_length=1000)
     latest_submitted: AwareDatetime
+    warnings: list[str] = Field([], max_length=MAX_WARNINGS)
 
 
 def student_dirs(folder: Path, job: JobStatus) -> dict[str, Path]:
@@ -73,7 +76,9 @@ def list_students(folder: Path, job: JobStatus, latest: JobStatus | None = None)
         }
         for run, student in student_dirs(folder, job).items()
     }
-    return Listing(job=job.id, students=students, latest_submitted=(latest or job).submitted)
+    warnings = job.warning_lines[:MAX_WARNINGS]
+    time = (latest or job).submitted
+    return Listing(job=job.id, students=students, latest_submitted=time, warnings=warnings)
 
 
 def read_chunk(folder: Path, job: JobStatus, run: str, name: str, start: int) -> bytes:
