@@ -60,7 +60,7 @@ class RoundMetrics:
         position = f"{self.round}/{self.max_rounds}" if self.max_rounds else self.round
         scores = {
             "student": self.student_accuracy,
-            "clients own": self.client_own_accuracy,
+            "sites own": self.client_own_accuracy,
             "all": self.client_all_accuracy,
         }
         known = [f"{title} {value:.3f}" for title, value in scores.items() if value is not None]

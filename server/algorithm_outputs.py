@@ -74,7 +74,7 @@ def call_algorithm(context: RunContext, federation: GridFederation) -> None:
 def early_end_notice(num_rounds: int) -> Notice:
     """Return the warning of a run that has ended with its result so far."""
     text = (
-        f"The job ended after round {num_rounds}, because clients that it needs stayed away. "
+        f"The job ended after round {num_rounds}, because sites that it needs stayed away. "
         "It keeps the result of that round."
     )
     return Notice(text, code="rounds_interrupted", num_rounds=num_rounds)

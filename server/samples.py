@@ -58,7 +58,7 @@ class ClientSamples:
         replaced = lacking[: len(substitutes)]
         if replaced:
             text = (
-                f"Other clients were sampled in place of the absent {format_truncated(replaced)}."
+                f"Other sites were sampled in place of the absent {format_truncated(replaced)}."
             )
             context.folder.warn(Notice(text, code="missing_replies", clients=replaced))
         chosen = {*sampled, *substitutes}.difference(replaced)

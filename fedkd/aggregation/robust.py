@@ -143,7 +143,7 @@ def check_variation(
     )
     if from_schema:
         text += (
-            "Unless these clients have only one class, the likely cause is the queries: rows that "
+            "Unless these sites have only one class, the likely cause is the queries: rows that "
             "are drawn from the schema can be far from all real ones. Provide unlabeled real rows "
             "in `data.transfer.source` instead. If a column's values fill only a small part of its "
             "range, it can suffice to declare its `typicalRange` in `data.schema`."

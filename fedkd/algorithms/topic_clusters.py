@@ -112,7 +112,7 @@ class TopicClusters(TopicAlgorithm):
         model = self.describe(vocabulary, centers, counts[:, : len(vocabulary)])
         if model is None:
             raise DataError(
-                "No topic has any words, since no client has five documents with common words.",
+                "No topic has any words, since no site has five documents with common words.",
                 code="no_topics",
                 hint="Add documents, or lower `topics.vocabulary.min_client_df`.",
             )

@@ -226,7 +226,7 @@ class TopicDistillation(TopicAlgorithm):
         if declining := [name for name in members if name not in willing]:
             text = (
                 f"The teachers of {format_truncated(declining)} are weighted by their sizes, since "
-                "these clients do not allow 'cluster_sums'."
+                "these sites do not allow 'cluster_sums'."
             )
             federation.report(Notice(text, code="step_declined", clients=declining))
         cluster = nearest_center(vectors, centers)
@@ -295,12 +295,12 @@ def _average(
             silent.append(name)
     reason = "fewer documents or words than a teacher has topics"
     if not total.any(axis=1).all():
-        message = f"No teacher has answered, since every client has {reason}."
+        message = f"No teacher has answered, since every site has {reason}."
         raise DataError(
             message, code="no_topic_teachers", hint="Lower `topics.teacher.num_topics`."
         )
     if silent:
-        text = f"These clients have {reason}, and add nothing: {format_truncated(silent)}."
+        text = f"These sites have {reason}, and add nothing: {format_truncated(silent)}."
         federation.report(Notice(text, code="small_topic_clients", clients=silent))
     return torch.tensor(total / total.sum(axis=1, keepdims=True), dtype=torch.float32)
 

@@ -561,5 +561,5 @@ class _Voters:
     def interrupt(self, index: int) -> None:
         """Report that too few clients have replied in this round, which ends the rounds."""
         self.federation.report(RoundMetrics(index, self.num_rounds, kept=False, note=UNANSWERED))
-        text = f"Too few clients voted, so only {index - 1} of {self.num_rounds} rounds count."
+        text = f"Too few sites voted, so only {index - 1} of {self.num_rounds} rounds count."
         self.federation.report(Notice(text, code="rounds_interrupted", num_rounds=index - 1))

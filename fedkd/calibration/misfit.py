@@ -89,14 +89,14 @@ def check_misfit(sums: Mapping[str, ValidationSums], logits: FloatArray) -> Noti
         if loss - expected > MIN_EXCESS + CHANCE_EXCESS / counts[name] ** 0.5:
             evidence[name] = (
                 f"{name} has {loss:.2f} on {counts[name]:.0f} held-out samples, where the other "
-                f"clients suggest {expected:.2f} for its mix of classes"
+                f"sites suggest {expected:.2f} for its mix of classes"
             )
     if not evidence:
         return None
     text = (
-        f"The labels of {', '.join(evidence)} may contradict the other clients', because the "
+        f"The labels of {', '.join(evidence)} may contradict the other sites', because the "
         f"student's log loss there is unusually high: {'; '.join(evidence.values())}. Check that "
-        "the labels are coded alike and match their rows. An unusual client may well be honest, "
+        "the labels are coded alike and match their rows. An unusual site may well be honest, "
         "so none was excluded."
     )
     return Notice(text, code="misfit_clients", clients=list(evidence))
@@ -110,8 +110,8 @@ def check_clipping(rounds: Iterable[Mapping[str, float]]) -> Notice | None:
     if not strong:
         return None
     text = (
-        "Some clients changed the student far more than the others, for their size, so "
-        f"their changes were clipped: {describe_clipping(strong)}. Such a client has "
+        "Some sites changed the student far more than the others, for their size, so "
+        f"their changes were clipped: {describe_clipping(strong)}. Such a site has "
         "unusual data or another kind of teacher, or is dishonest."
     )
     return Notice(text, code="clipped_clients", clients=sorted(strong))

@@ -186,7 +186,7 @@ class Selector:
     def interruption(self, kept: int) -> Notice:
         """Return the warning that too few replies have ended the rounds at the student ``kept``."""
         text = (
-            "The rounds ended early because clients did not reply, so the student of round "
+            "The rounds ended early because sites did not reply, so the student of round "
             f"{kept + self.offset} is kept. The log lists their failures."
         )
         return Notice(text, code="rounds_interrupted", num_rounds=kept)
@@ -198,8 +198,8 @@ class Selector:
         """
         if scales and self.takes_every_round and scales[0] < MIN_BLEND_WEIGHT * sum(scales):
             text = (
-                "The clients' validation discarded the rounds, so the final student is little more "
-                "than the first. Either the rounds did not help, or a client reported false losses."
+                "The sites' validation discarded the rounds, so the final student is little more "
+                "than the first. Either the rounds did not help, or a site reported false losses."
             )
             return Notice(text, code="rounds_discarded")
         return None

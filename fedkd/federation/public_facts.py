@@ -172,7 +172,7 @@ def check_statistics_noise(
         return Notice(text, code="statistics_ignored", noise=noise)
     text = (
         f"With {len(schema.model_columns):,} columns and {sum(sizes.values()):,} rows at "
-        f"{len(sizes)} clients, the columns' statistics would be mostly noise. No client is asked "
+        f"{len(sizes)} sites, the columns' statistics would be mostly noise. No site is asked "
         "for them, and the queries are drawn from the schema."
     )
     return Notice(text, code="statistics_skipped", noise=noise)

@@ -118,7 +118,7 @@ class AggregationRule:
         if self.follows_majority and 2 * self.weight([largest]) > self.weight(self.sizes):
             text = (
                 f"{largest} has over half of the weight, so {self.method.key!r} follows it alone. "
-                "To give each client one vote, set the method's `weights = 'uniform'`."
+                "To give each site one vote, set the method's `weights = 'uniform'`."
             )
             yield Notice(text, code="dominant_client", clients=[largest], method=self.method.key)
 

@@ -158,7 +158,7 @@ class LELP(ConsensusMethod, TunableMixin, FollowUpMixin):
         if num_classes > MAX_FEW_CLASSES:
             text = (
                 f"{self.key}: with {num_classes} classes, soft labels already carry most of what "
-                "subclasses would add. `kd` should do as well, and clients would release less."
+                "subclasses would add. `kd` should do as well, and sites would release less."
             )
             notes.append(Notice(text, code="too_many_classes", shareable=True, method=self.key))
         return tuple(notes)

@@ -82,14 +82,14 @@ def check_site_noise(
     class_size = float(median_low(generator.class_counts.tolist()))
     if class_size >= kind.samples_per_noise * noise or noise < MIN_SHARING_GAIN * shared:
         return None
-    remedy = "With `privacy.secure_aggregation = true`, the clients can share that noise"
+    remedy = "With `privacy.secure_aggregation = true`, the sites can share that noise"
     if declining:
         remedy = (
-            f"If {format_truncated(declining)} added 'shared_noise' to `allow`, the clients would "
+            f"If {format_truncated(declining)} added 'shared_noise' to `allow`, the sites would "
             "share that noise"
         )
     text = (
-        f"The noise of the {len(sizes)} clients limits the statistics: each count in their sum is "
+        f"The noise of the {len(sizes)} sites limits the statistics: each count in their sum is "
         f"off by about {noise:.0f} people, and a typical class has {class_size:.0f}. The rounds "
         "often make up for most of that, so compare the scores before you change anything. "
         f"{remedy}, which leaves about {shared:.0f}. Public rows in `data.transfer.source` need no "
@@ -97,8 +97,8 @@ def check_site_noise(
     )
     if not declining:
         text += (
-            " Secure aggregation gives up the defenses against dishonest clients (clipping, robust "
-            "rules and `algorithm.bounded`), and needs the same clients in every round."
+            " Secure aggregation gives up the defenses against dishonest sites (clipping, robust "
+            "rules and `algorithm.bounded`), and needs the same sites in every round."
         )
     return Notice(text, code="site_noise", noise=noise, shared_noise=shared, clients=[*declining])
 
@@ -117,10 +117,10 @@ def check_scattered_classes(
     names = [name for name, count in pairs if 0 < count < MIN_PEOPLE_PER_CLIENT * num_clients]
     if names:
         text = (
-            f"These classes average fewer than {MIN_PEOPLE_PER_CLIENT} people per client: "
-            f"{format_truncated([f'“{name}”' for name in names])}. A client's statistics do not "
+            f"These classes average fewer than {MIN_PEOPLE_PER_CLIENT} people per site: "
+            f"{format_truncated([f'“{name}”' for name in names])}. A site's statistics do not "
             "describe its only person of a class, so they may understate effects, or reflect only "
-            "how the clients differ. Merge small clients, or set `privacy.epsilon` and "
+            "how the sites differ. Merge small sites, or set `privacy.epsilon` and "
             "`privacy.secure_aggregation`, which count every person."
         )
         yield Notice(text, code="scattered_classes", classes=names)

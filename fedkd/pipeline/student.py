@@ -222,7 +222,7 @@ def train_student(
             "The subclasses did not help on held-out transfer samples, so this is the student of "
             "plain distillation. The teachers' embeddings know no more than the student learns "
             "from their probabilities. Pass `teachers` that know more, such as a pretrained "
-            f"encoder, or choose the method {tuned.name!r}, with which clients release less."
+            f"encoder, or choose the method {tuned.name!r}, with which sites release less."
         )
         causes = checked_targets(method, predictions, space).warnings  # such as a missing teacher
         notices = (*plain.history.warnings, *causes, Notice(text, code="fell_back"))

@@ -166,7 +166,7 @@ def _missing_round(run: SeedResult, number: int, records: Mapping[int, _Stored])
         hint = "Its files were deleted, or are from an older fedkd. Run it again with `--fresh`."
     elif not records:
         hint = (
-            "Its method weighted no teachers, since the clients sent only statistics or votes, or "
+            "Its method weighted no teachers, since the sites sent only statistics or votes, or "
             "the algorithm combines the replies itself. Try the algorithm 'one-shot' or 'anchored'."
         )
     return ArgumentError(

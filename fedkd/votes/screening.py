@@ -314,6 +314,6 @@ class Screen:
 def _exclusion(clients: list[str], reason: str) -> Notice:
     text = (
         f"The votes exclude {', '.join(clients)}, whose replies {reason}. If you trust every "
-        "client, set `algorithm.bounded = false`."
+        "site, set `algorithm.bounded = false`."
     )
     return Notice(text, code="excluded_voters", clients=clients)

@@ -89,7 +89,7 @@ def _warn_of_missing_clients(folder: RunDirectory, clients: tuple[str, ...]) -> 
     senders = {entry["client"] for entry in folder.records("ledger") if entry["arrays"]}
     missing = [name for name in clients if name not in senders]
     if senders and missing:
-        count = f"{len(clients) - len(missing)} of {len(clients)} clients"
+        count = f"{len(clients) - len(missing)} of {len(clients)} sites"
         text = f"Only {count} took part. Nothing came from {format_truncated(missing)}."
         folder.warn(Notice(text, code="missing_clients", clients=missing))
 

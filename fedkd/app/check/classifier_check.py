@@ -238,8 +238,8 @@ def _unprotected_rounds_advice(scenario: Scenario) -> Iterator[Notice]:
     has_few_replies = algorithm.num_sampled(scenario.clients.count) < MIN_CLIENTS_TO_CLIP
     if algorithm.rounds > 1 and (has_few_replies or privacy.secure_aggregation):
         yield Notice(
-            "One dishonest client can ruin the student. These rounds have no validation, and "
-            f"clipping protects only with at least {MIN_CLIENTS_TO_CLIP} clients per round and "
+            "One dishonest site can ruin the student. These rounds have no validation, and "
+            f"clipping protects only with at least {MIN_CLIENTS_TO_CLIP} sites per round and "
             "without secure aggregation. Test the student on labeled data before you use it.",
             code="unprotected_rounds",
         )
@@ -279,7 +279,7 @@ def _label_skew_advice(
     mean_classes = fmean(np.unique(client.train.label).size for client in federation.clients)
     if not 0 < mean_classes <= len(federation.class_names) / 2:
         return
-    skew = f"Clients have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
+    skew = f"Sites have {mean_classes:.0f} of {len(federation.class_names)} classes on average."
     keys = [m.key for m in methods if isinstance(m, KNOT) and m.objective != "mixture"]
     if keys and len(federation.clients) >= 3 and not scenario.plan.instance_weights:
         yield Notice(
@@ -312,14 +312,14 @@ def _describe_privacy(
 ) -> Iterator[PlanItem]:
     """Describe the guarantee and the privacy cost of each distinct client policy."""
     if not resolved.policies:
-        yield "privacy", f"every client: {describe_guarantee(PrivacyPolicy())}"
+        yield "privacy", f"every site: {describe_guarantee(PrivacyPolicy())}"
     if scenario.run.seeded_noise and scenario.plan.privacy.uses_dp:
         yield "privacy", SEEDED_NOISE
     groups: dict[PrivacyPolicy, list[str]] = {}
     for client, policy in resolved.policies.items():
         groups.setdefault(policy, []).append(client)
     for policy, clients in groups.items():
-        names = "every client" if len(groups) == 1 else ", ".join(clients)
+        names = "every site" if len(groups) == 1 else ", ".join(clients)
         yield "privacy", f"{names}: {describe_guarantee(policy)}"
         event = resolved.events[clients[0]]
         for sentence in describe_privacy_cost(scenario, federation, policy, event):
@@ -348,7 +348,7 @@ def _describe_uploads(scenario: Scenario, byte_counts: Counter[str]) -> Iterator
     privacy = scenario.plan.privacy
     parts = ", ".join(f"{format_bytes(count)} for {name}" for name, count in byte_counts.items())
     form = "masked" if privacy.secure_aggregation else "before compression"
-    yield "sends", f"{format_bytes(byte_counts.total())} per client, {form}: {parts or 'no arrays'}"
+    yield "sends", f"{format_bytes(byte_counts.total())} per site, {form}: {parts or 'no arrays'}"
     if privacy.secure_aggregation:
         for describe in (describe_secure_sums, describe_shared_noise):
             for notice in describe(privacy, scenario.clients.count):

@@ -430,7 +430,7 @@ def check_synthetic_texts(scenario: Scenario, inputs: Inputs) -> Iterator[Notice
             text = (
                 f"{method.key}: the transfer set is synthetic, but LELP finds its subclasses in "
                 "real texts, so expect no gain over `kd`. Give it public texts in "
-                "`data.transfer.source`, or use `kd`, for which clients release less."
+                "`data.transfer.source`, or use `kd`, for which sites release less."
             )
             yield Notice(text, code="synthetic_texts", shareable=True, method=method.key)
 

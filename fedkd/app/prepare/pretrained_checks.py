@@ -59,16 +59,16 @@ def _check_reported_sizes(
     if not known:
         sizes = format_truncated([f"{name}: {size}" for name, size in actual.items()])
         raise ModelError(
-            "Clients with pretrained teachers need $key to send statistics of their data.",
+            "Sites with pretrained teachers need $key to send statistics of their data.",
             key="teacher.num_train_samples",
-            hint=f"Set it to each client's number of samples ({sizes}).",
+            hint=f"Set it to each site's number of samples ({sizes}).",
         )
     for name, size in actual.items():
         assumed = reported[name] or round(median(known))
         if size and not 1 / MAX_SIZE_RATIO <= assumed / size <= MAX_SIZE_RATIO:
             text = (
                 f"{name} has {size:,} samples, but its statistics are planned and clipped for "
-                f"{assumed:,}. Set `teacher.num_train_samples = {size}` for this client."
+                f"{assumed:,}. Set `teacher.num_train_samples = {size}` for this site."
             )
             yield Notice(text, code="wrong_reported_size", shareable=True, client=name)
 
@@ -109,9 +109,9 @@ def check_class_order(
         value = [better.get(name, name) for name in names]
     text = (
         f"The teacher of {client} seems to have its classes in the wrong order, since another "
-        "order fits that client's labels far better. If so, it misleads the student, and the "
+        "order fits that site's labels far better. If so, it misleads the student, and the "
         "client's gain from joining is unknown. Look up how it was trained. For the classes that "
-        f"are common at this client, the better order is `{table}.{key}` = {value}."
+        f"are common at this site, the better order is `{table}.{key}` = {value}."
     )
     yield Notice(text, code="permuted_classes", client=client, settings={key: value})
 

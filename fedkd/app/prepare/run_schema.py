@@ -63,7 +63,7 @@ def draft_missing_domains(
     categories = [c.name for c in schema.select(undeclared).fields if c.kind == "category"]
     findings = parse_columns(schema.select(categories), rows.cells())[1]
     left_out = [finding for finding in findings if finding.kind == "other_category"]
-    notices += report_findings(left_out, "the clients' training data", repaired=False)
+    notices += report_findings(left_out, "the sites' training data", repaired=False)
     federation = federation.with_drafted_schema(schema)
     return replace(federation, warnings=(*federation.warnings, *notices))
 

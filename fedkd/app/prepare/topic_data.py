@@ -258,17 +258,17 @@ def check_documents(
     if algorithm.trains_networks:
         reason = "fewer documents or words than a teacher has topics"
     if total < (1 if algorithm.trains_networks else topics.num_topics):
-        detail = f"the clients can only form {total} groups of five documents with common words"
+        detail = f"the sites can only form {total} groups of five documents with common words"
         teacher_topics = algorithm.trains_networks and topics.teacher.num_topics
         raise DataError(
-            f"$key is $value, but {f'every client has {reason}' if not total else detail}.",
+            f"$key is $value, but {f'every site has {reason}' if not total else detail}.",
             key=f"topics.{'teacher' if teacher_topics else 'student'}.num_topics",
             value=teacher_topics or topics.num_topics,
             code="too_many_topics",
             hint=_TOO_MANY_TOPICS,
         )
     small = [name for name, size in capacity.items() if not size]
-    text = f"These clients have {reason}, and add nothing: {format_truncated(small)}."
+    text = f"These sites have {reason}, and add nothing: {format_truncated(small)}."
     notice = Notice(text, code="small_topic_clients", shareable=True, clients=small)
     unlike = check_overlap(counts if algorithm.needs_queries else {}, public)
     pooled = public if topics.centralized else Documents.concat([*sites.values(), public])

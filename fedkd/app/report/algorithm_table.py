@@ -40,13 +40,13 @@ HEADER = (
 )
 _SCORE_NOTES = {
     "student_accuracy": "the shared model’s test accuracy",
-    "client_own_accuracy": "the mean accuracy of the clients’ models on their own test data",
+    "client_own_accuracy": "the mean accuracy of the sites’ models on their own test data",
     "client_pooled_accuracy": "their accuracy with all those samples pooled",
     "client_all_accuracy": "their mean accuracy on all test data",
 }
-_STEPS_NOTE = "Steps are gradient steps, and those of the clients are summed."
+_STEPS_NOTE = "Steps are gradient steps, and those of the sites are summed."
 _BYTES_NOTE = (
-    "Bytes are summed over the clients, and leave out evaluation. Downloads include any transfer "
+    "Bytes are summed over the sites, and leave out evaluation. Downloads include any transfer "
     "set or its generator."
 )
 # The explanation of each column, by its title in the report and in the terminal.
@@ -56,9 +56,9 @@ COLUMN_NOTES = {
         for name, note in _SCORE_NOTES.items()
         for title in (SCORES[name].title, SCORES[name].short_name)
     },
-    **dict.fromkeys(("client steps", "server steps", "Client steps", "Server steps"), _STEPS_NOTE),
+    **dict.fromkeys(("site steps", "server steps", "Site steps", "Server steps"), _STEPS_NOTE),
     **dict.fromkeys(("upload", "download", "Upload", "Download"), _BYTES_NOTE),
-    "ε": "ε covers what the clients sent, and not the models that they keep. ∞ is without DP.",
+    "ε": "ε covers what the sites sent, and not the models that they keep. ∞ is without DP.",
 }
 _NO_COMMUNICATION = (math.nan,) * 3
 

@@ -9,7 +9,7 @@ from fedkd.errors import Notice
 from fedkd.results.formatting import DASH, NOT_ESTIMABLE, format_number, join_words
 from fedkd.results.seed_result import SeedResult
 
-_POOLED_ROW = "All clients"
+_POOLED_ROW = "All sites"
 _SPECS = METRIC_SPECS | RISK_SPECS
 _COLUMNS = ("accuracy", "balanced_accuracy", "macro_f1", "nll", "brier")
 _BINARY_COLUMNS = ("auroc", "average_precision", "calibration_slope", "predicted_observed")
@@ -33,7 +33,7 @@ def federated_headline(results: Sequence[SeedResult]) -> tuple[str, ...]:
     text = (
         f"The federated model has {join_words(values)} on "
         f"{count}local test samples, as reported by "
-        f"{total - len(first['withheld']) - len(first['absent'])} of {total} clients."
+        f"{total - len(first['withheld']) - len(first['absent'])} of {total} sites."
     )
     return (Notice(text, code="federated_accuracy", accuracy=scores["accuracy"]),)
 
@@ -51,12 +51,12 @@ def client_evaluation_section(results: Sequence[SeedResult]) -> str:
         if clients:
             always = all(len(r.client_evaluation.get(key, ())) == len(clients) for r in results)
             what = reason if always else f"{reason} in some seeds"
-            notes.append(f"{len(clients)} of {total} clients {what}: {join_words(clients)}.")
+            notes.append(f"{len(clients)} of {total} sites {what}: {join_words(clients)}.")
     errors = results[0].client_evaluation.get("noise_errors")
     if errors:
         notes.append("± is the 95 % range of the privacy noise. Noisier metrics are not estimable.")
     if any("student" in client for client in results[0].clients.values()):
-        notes.append("A single client's metrics are noisier than those of all clients.")
+        notes.append("A single site's metrics are noisier than those of all sites.")
     is_binary = len(results[0].class_names) == 2
     columns = (*_BINARY_COLUMNS, *_COLUMNS) if is_binary else _COLUMNS
     header = ["", "Test samples", *(_SPECS[name].title for name in columns)]

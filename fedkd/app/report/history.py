@@ -16,9 +16,9 @@ HISTORY_LOG = "history"
 # The fields of `RoundMetrics` that are also the columns of the table of algorithms.
 SCORES = {
     "student_accuracy": Metric("Student", short_name="student"),
-    "client_own_accuracy": Metric("Clients, own test data", short_name="clients own"),
-    "client_pooled_accuracy": Metric("Clients, own data pooled", short_name="own pooled"),
-    "client_all_accuracy": Metric("Clients, all test data", short_name="clients all"),
+    "client_own_accuracy": Metric("Sites, own test data", short_name="sites own"),
+    "client_pooled_accuracy": Metric("Sites, own data pooled", short_name="own pooled"),
+    "client_all_accuracy": Metric("Sites, all test data", short_name="sites all"),
 }
 # The key of each of the clients' scores in the result of `mean_over_clients`.
 CLIENT_SCORES = {

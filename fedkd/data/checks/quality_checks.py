@@ -104,7 +104,7 @@ def find_rare_labels(sources: Sequence[Source], names: Sequence[str]) -> list[st
     hint = "Use `labels.keep` to exclude classes."
     warnings: list[str] = [
         Notice(
-            f"The class {name!r} has no training samples at the clients. {hint}",
+            f"The class {name!r} has no training samples at the sites. {hint}",
             code="empty_class",
             shareable=True,
             name=name,

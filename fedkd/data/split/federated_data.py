@@ -246,7 +246,7 @@ def _split(
         server_data = server_split.dataset
         private = server_split.private
         if not len(private):  # checked here because only simulations need private data
-            message = "The server's data leaves no training samples for the clients. Lower $key."
+            message = "The server's data leaves no training samples for the sites. Lower $key."
             hint = f"Try {max(1, len(transfer_split.private) // 4)}."
             raise DataError(message, key="server.max_samples", value=server.max_samples, hint=hint)
         warnings += server_split.warnings
@@ -279,16 +279,16 @@ def _split(
         )
     if len(test) and not any(len(client.test) for client in datasets):
         domains = format_truncated(sorted(set(test.domain)))
-        message = f"No client has test samples: their domains in $key are {domains or 'empty'}."
+        message = f"No site has test samples: their domains in $key are {domains or 'empty'}."
         hint = "Use the same domains in the training and test sets."
         raise DataError(message, key="data.domain_column", value=data.domain_column, hint=hint)
     if clients.partition.by == "domain":
-        hint = "Use one spelling in the data to make them one client."
+        hint = "Use one spelling in the data to make them one site."
         warnings += find_similar_names("domains", sorted(set(private.domain)), hint)
         expected = {*private.domain, "", None if server is None else server.domain}
         empty = sorted({*corpus.splits["train"].domain, *test.domain} - expected)
         if empty:
-            message = f"Domains without private samples get no client: {format_truncated(empty)}."
+            message = f"Domains without private samples get no site: {format_truncated(empty)}."
             warnings.append(Notice(message, code="empty_domains", domains=empty))
     warnings += _find_unassigned(partitions, private, test)
     warnings += _find_shared_groups(datasets, data.group_column)
@@ -372,7 +372,7 @@ def _find_unassigned(
             counts = Counter(dataset.domain[index] for index in unassigned)
             by_domain = format_truncated([f"{n} in {d!r}" for d, n in sorted(counts.items()) if d])
             suffix = f" ({by_domain})" if by_domain else ""
-            message = f"{len(unassigned)} {kind} samples are not assigned to any client{suffix}."
+            message = f"{len(unassigned)} {kind} samples are not assigned to any site{suffix}."
             warnings.append(
                 Notice(message, code="unassigned_samples", split=kind, count=len(unassigned))
             )
@@ -385,7 +385,7 @@ def _find_shared_groups(clients: tuple[ClientDataset, ...], column: str | None) 
     owners = Counter(group for groups in people for group in groups)
     count = sum(num_clients > 1 for num_clients in owners.values())
     message = (
-        f"{count} IDs in the column {column!r} occur at several clients. A person at several "
+        f"{count} IDs in the column {column!r} occur at several sites. A person at several "
         "sites is trained or tested on, and spends privacy budget, at each. "
         "If the sites number their people independently, prefix the IDs with the site."
     )
@@ -411,7 +411,7 @@ def _find_degenerate_clients(clients: tuple[ClientDataset, ...], num_classes: in
     )
     return [
         Notice(
-            f"{len(names)} of {len(clients)} clients have {text}: {format_truncated(names)}.",
+            f"{len(names)} of {len(clients)} sites have {text}: {format_truncated(names)}.",
             code,
             shareable=True,
             clients=names,

@@ -124,7 +124,7 @@ def describe_disclosure(count: int) -> Notice:
     """Say that ``count`` training samples are used as the public transfer set."""
     text = (
         f"{count:,} samples of the training data are treated as public: the server and every "
-        "client see their inputs as the transfer set. No privacy guarantee covers them."
+        "site see their inputs as the transfer set. No privacy guarantee covers them."
     )
     return Notice(text, code="disclosed_samples", count=count)
 
@@ -150,8 +150,8 @@ def describe_secure_sums(
     size = smallest.min_survivors
     can_omit_clients = size < num_clients
     text = (
-        f"The server sees sums over at least {size} of the {num_clients} clients. If "
-        f"{privacy.max_colluding:.0%} of all clients collude with it, that leaves a sum of "
+        f"The server sees sums over at least {size} of the {num_clients} sites. If "
+        f"{privacy.max_colluding:.0%} of all sites collude with it, that leaves a sum of "
         f"{smallest.num_honest} honest ones."
     )
     if can_omit_clients:
@@ -159,8 +159,8 @@ def describe_secure_sums(
     yield Notice(text, code="smallest_sum", size=size, num_honest=smallest.num_honest)
     if privacy.requires_dp and can_omit_clients:
         text = (
-            "DP hides records, but not a client's totals, such as its class rates: the server can "
-            f"subtract a sum without that client. `privacy.min_clients = {num_clients}` prevents "
+            "DP hides records, but not a site's totals, such as its class rates: the server can "
+            f"subtract a sum without that site. `privacy.min_clients = {num_clients}` prevents "
             "this within the job, but tolerates no dropout."
         )
         yield Notice(text, code="exposed_totals", min_clients=num_clients)
@@ -179,10 +179,10 @@ def describe_shared_noise(
     count = planned_sharing(policy, num_clients, num_enrolled)
     if count > 1:
         text = (
-            "If all clients allow 'shared_noise', each adds only a share of the noise that hides "
+            "If all sites allow 'shared_noise', each adds only a share of the noise that hides "
             "small counts in the table's statistics, and a small one keeps more weight. In a sum "
-            f"over all clients, any {count} are protected like one client with all their people. A "
-            "smaller sum has larger shares. If the server unmasks a client's reply, its share "
+            f"over all sites, any {count} are protected like one site with all their people. A "
+            "smaller sum has larger shares. If the server unmasks a site's reply, its share "
             "hides little."
         )
         yield Notice(text, code="shared_noise", num_honest=count)
@@ -191,8 +191,8 @@ def describe_shared_noise(
 def describe_collusion(epsilon: float) -> Notice:
     """State the total epsilon that remains if the trust behind distributed noise is misplaced."""
     text = (
-        f"Worst case: epsilon is {epsilon:.3g} in total if all other clients collude with the "
-        "server, since each client adds only a share of the noise."
+        f"Worst case: epsilon is {epsilon:.3g} in total if all other sites collude with the "
+        "server, since each site adds only a share of the noise."
     )
     return Notice(text, code="unmasked_epsilon", epsilon=epsilon)
 

@@ -153,10 +153,10 @@ def check_withheld_words(
     count = len(set(shared.words) & set(pooled.words))
     if count < MIN_SHARED_WORDS * len(pooled):
         remedy = (
-            "Add public documents, or remove `topics.vocabulary.strategy`, so that the clients add "
+            "Add public documents, or remove `topics.vocabulary.strategy`, so that the sites add "
             "their words that reach `min_client_df`."
             if config.strategy == "public"
-            else "Each client withholds its rare words. If the sites accept that rarer ones leave "
+            else "Each site withholds its rare words. If the sites accept that rarer ones leave "
             f"them, lower `topics.vocabulary.min_client_df` (now {config.min_client_df}), and "
             "`privacy.min_document_frequency` if that is higher."
         )
@@ -229,7 +229,7 @@ def check_overlap(private: Mapping[str, int], public: Documents) -> Iterator[Not
     overlap = _overlap(private, {w: frequencies.get(w, 0) for w in private}) if private else 1
     if overlap < MIN_OVERLAP:
         text = (
-            f"The public documents share only {overlap:.0%} of the clients' word distribution, so "
+            f"The public documents share only {overlap:.0%} of the sites' word distribution, so "
             "the student will miss their themes. Use more or more similar public documents, or set "
             "`algorithm.name = 'topic-clusters'`, which needs none."
         )

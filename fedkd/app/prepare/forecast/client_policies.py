@@ -285,8 +285,8 @@ def describe_privacy_cost(
             split_event(policy, event) * seeds_per_budget(scenario), delta
         )
         text = (
-            f"if all other clients collude with the server, epsilon is {worst:.3g}; a deployed "
-            "client accepts more than its budget only if it sets `max_unmasked_epsilon`"
+            f"if all other sites collude with the server, epsilon is {worst:.3g}; a deployed "
+            "site accepts more than its budget only if it sets `max_unmasked_epsilon`"
         )
         yield Notice(text, code="unmasked_epsilon", epsilon=worst)
     covered = num_rounds

@@ -69,5 +69,5 @@ def describe_limits(clients: Collection[Limits], num_seeds: int = 1) -> Notice:
     """Name the limits with which every client can take all its steps."""
     queries = num_seeds * max(limits.max_queries for limits in clients)
     size = num_seeds * max(limits.max_bytes for limits in clients)
-    text = f"a client needs at most max_queries = {queries} and max_bytes = {size}"
+    text = f"a site needs at most max_queries = {queries} and max_bytes = {size}"
     return Notice(text, code="limits", max_queries=queries, max_bytes=size)

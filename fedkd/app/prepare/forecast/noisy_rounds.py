@@ -23,7 +23,7 @@ def describe_num_rounds(
     if dict(plan.algorithm).get("rounds"):
         reason = "as `algorithm.rounds` says"
     elif signal_to_noise is None:
-        reason = "or fewer, once the clients have declared their sizes"
+        reason = "or fewer, once the sites have declared their sizes"
     else:
         reason = (
             f"because the signal-to-noise ratio is {signal_to_noise:,g}: the mean class size over "
@@ -34,7 +34,7 @@ def describe_num_rounds(
     up = value_bytes * sum(s.release.num_values for s in steps if isinstance(s.release, Sums))
     down = sum(slot.num_bytes for slot in Schedule(tuple(steps)).inputs.values())
     text = (
-        f"{num_rounds} rounds, {reason}. Their number does not change ε. In all, a client sends "
+        f"{num_rounds} rounds, {reason}. Their number does not change ε. In all, a site sends "
         f"about {format_bytes(up)} and receives {format_bytes(down)}, and computes for about "
         f"{seconds:,.1f} CPU seconds per 10,000 of its samples"
     )

@@ -376,7 +376,7 @@ def describe_sampling(
         if scenario.plan.has_teachers or split.num_rounds or scenario.plan.trains_in_steps:
             blank = kind.build({name: np.zeros(s) for name, s in kind.parameter_shapes.items()})
             size = len(blank.to_bytes())
-            text = f"a generator of at most {format_bytes(size)} per client, and no samples"
+            text = f"a generator of at most {format_bytes(size)} per site, and no samples"
         if get_mechanism(scenario.plan.privacy).unit:
             explanation = kind.explain_budget()
             if split.num_rounds:

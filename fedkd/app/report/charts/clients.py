@@ -112,9 +112,9 @@ def draw_partition(result: SeedResult, labels: LabelSpace) -> BarChart | None:
     }
     if {len(c) for c in counts.values()} != {len(labels.names)}:
         return None
-    caption = f"Private training samples per client and class (seed {result.seed})."
+    caption = f"Private training samples per site and class (seed {result.seed})."
     if len(counts) > MAX_CLIENTS:
-        caption += f" Showing the {MAX_CLIENTS} largest of {len(counts)} clients."
+        caption += f" Showing the {MAX_CLIENTS} largest of {len(counts)} sites."
     largest = sorted(counts, key=lambda name: -sum(counts[name]))[:MAX_CLIENTS]
     colors = list(zip(labels.names, class_colors(labels), strict=True))
 

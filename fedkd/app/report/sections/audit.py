@@ -90,7 +90,7 @@ def membership_rows(audit: Audit) -> list[tuple[str, ...]]:
     """Tabulate one seed's membership inference results per client and attack, then pooled."""
     clients = dict(audit.get("membership") or {})
     if audit.get("membership_pooled"):
-        clients["all clients"] = audit["membership_pooled"]
+        clients["all sites"] = audit["membership_pooled"]
     return [
         (
             client,
@@ -154,7 +154,7 @@ def _draw_label_inference(audits: Sequence[Audit]) -> StripChart:
     return StripChart(
         ("Total variation distance from the true class distribution",),
         rows,
-        "The attacker estimates a client’s class distribution as its mean prediction on the "
+        "The attacker estimates a site’s class distribution as its mean prediction on the "
         "transfer set. A smaller distance means more leakage. The gray baselines use no releases, "
         "so only an attack that beats both indicates leakage.",
         legend=_legend(_ESTIMATORS, rows),
@@ -213,7 +213,7 @@ def _draw_roc(audit: Audit) -> SvgFigure | None:
         ax.minorticks_off()
         ax.legend(loc="lower right")
 
-    title = f"ROC curves, pooled over clients (seed {audit['seed']})"
+    title = f"ROC curves, pooled over sites (seed {audit['seed']})"
     return SvgFigure(f"{title}.", draw_svg("roc", title, (PANEL_SIZE, 3.2), draw))
 
 

@@ -9,16 +9,16 @@ from fedkd.metrics.scores import GAP_METRICS
 from fedkd.results.formatting import format_epsilon, format_model, select_notes
 
 _MEANINGS = {  # of rows, by their name up to any slash
-    "teacher": "one client’s teacher",
+    "teacher": "one site’s teacher",
     "teachers-mean": "the mean of the teachers’ probabilities",
     "teachers-geometric-mean": "the geometric mean of the teachers’ probabilities",
     "student-transfer-labels": "the student’s model, trained on the transfer set’s true labels",
     "student-server-labels": "the student’s model, trained on the server’s labeled samples",
-    "generator-classifier": "a classifier fitted to the clients’ statistics",
+    "generator-classifier": "a classifier fitted to the sites’ statistics",
     "server-model": "the model that the server trained on its own samples",
-    "local-only": "the mean score of the models that the clients train without the others",
-    "client-models": "the mean score of the clients’ personalized models",
-    "clients": "the mean score of the models that an algorithm left at the clients",
+    "local-only": "the mean score of the models that the sites train without the others",
+    "client-models": "the mean score of the sites’ personalized models",
+    "clients": "the mean score of the models that an algorithm left at the sites",
     "centralized+site": "the model of the pooled data, with an intercept for each site",
     "majority-class": "a constant prediction of the predicted classes’ frequencies",
     "predict-mean": "a constant prediction of the mean",
