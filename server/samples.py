@@ -57,9 +57,7 @@ class ClientSamples:
         substitutes = sample_names(spare, len(lacking), context.seed, index)
         replaced = lacking[: len(substitutes)]
         if replaced:
-            text = (
-                f"Other sites were sampled in place of the absent {format_truncated(replaced)}."
-            )
+            text = f"Other sites were sampled in place of the absent {format_truncated(replaced)}."
             context.folder.warn(Notice(text, code="missing_replies", clients=replaced))
         chosen = {*sampled, *substitutes}.difference(replaced)
         clients = [name for name in names if name in chosen]

@@ -2,6 +2,7 @@
 
 import platform
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -16,6 +17,7 @@ from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
 
 import fedkd
+from fedkd.app.prepare.deployed.classifier_setup import server_setup
 from fedkd.app.scenario.load import load_scenario
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.results.round_teachers import read_teachers
@@ -46,21 +48,31 @@ NEW = patients(3)
 
 def tables_of(summary: str) -> str:
     """Return a summary's tables, without the winner's name and signs, which can vary by CPU."""
-    tables, _ = summary.rsplit("\n\n", 1)
+    tables = "\n\n".join(summary.split("\n\n")[1:-1])  # between the verdict and the other lines
     return re.sub(r"\(.*?\)|[+-](?=0\.)", "", tables)
 
 
 @pytest.mark.usefixtures("announced")
-def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, monkeypatch):
+def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     exec(FIRST_EXAMPLE, names := {})
+    # On a slow machine, further lines report the progress of long steps.
+    printed = "".join(capsys.readouterr()).splitlines()
+    assert len([line for line in printed if not re.match(r"\[\D|.*: .*\d+ s", line)]) <= 20
     result, unseen = names["result"], names["digits"][0::4]
     assert result.student.score(unseen, unseen.target) > 0.88
     summary = " ".join(str(result).split())
     assert "Sent probabilities (" in summary
-    assert "The student has 10 classes. An average site has 5," in summary
+    opening = result.verdict[0]
+    assert "all 10 classes" in opening and opening.details["gain"] > 0.25
+    card = (result.seeds[0].main_student / "README.md").read_text("utf-8")
+    assert all(opening in view for view in (summary, card, result.report.read_text("utf-8")))
     assert "differ too much" not in summary
-    assert load_scenario(Path("job/job.toml")).plan.algorithm.is_bounded
+    shutil.rmtree("runs")
+    job = load_scenario(Path("job/job.toml"))
+    assert job.plan.algorithm.is_bounded and len(server_setup(job, 0).public.transfer) >= len(
+        unseen
+    )
 
 
 def test_summary_is_the_one_that_the_manual_shows(tmp_path, monkeypatch):
@@ -121,7 +133,7 @@ def test_knot_command_runs_the_setting_of_its_paper(tmp_path):
     assert all(
         f"{weight:.3f}" in report for weight in read_teachers(result, "knot", 1).weights.mean(0)
     )
-    assert platform.node() in printed and "closed form" in printed
+    assert platform.node() in printed and result.teachers["knot"]["solver"].count("closed form")
     # Optimal transport outvotes the biased rater, who pulls the mean of the same teachers upward.
     assert result.methods["knot"]["accuracy"] > result.methods["mean"]["accuracy"] + 0.02
 

@@ -12,7 +12,7 @@ PAGES = (ROOT / "README.md", ROOT / "docs" / "index.md")
 if __name__ == "__main__":
     with TemporaryDirectory() as folder:
         result = fedkd.run("quickstart", {"run.output_dir": folder})
-        table, _, _ = str(result).partition("\n\n")
+        _verdict, table, _fields = str(result).split("\n\n")
     previous = RESULT.read_text("utf-8")
     for file in (RESULT, *PAGES):
         file.write_text(file.read_text("utf-8").replace(previous, f"{table}\n"), "utf-8")

@@ -10,7 +10,7 @@ from fedkd.app.report.federated_scores import federated_headline
 from fedkd.app.report.parts import render_template
 from fedkd.app.report.site_summary import SiteRow, SiteSummary
 from fedkd.app.report.sites_text import SITE_SPECS, describe_folds, format_gain
-from fedkd.app.report.summary import CENTRALIZED_BASELINE, Summary, SummaryRow
+from fedkd.app.report.summary import CENTRALIZED_BASELINE, LOCAL_BASELINE, Summary, SummaryRow
 from fedkd.app.report.summary_text import (
     compared_rows,
     comparison_headline,
@@ -20,7 +20,7 @@ from fedkd.app.report.summary_text import (
 )
 from fedkd.data.server_config import GENERATOR_BASELINE, SERVER_MODEL
 from fedkd.metrics.intervals import Interval
-from fedkd.metrics.site_scores import STUDENT
+from fedkd.metrics.site_scores import OWN, STUDENT
 from fedkd.results.formatting import ONLY_STUDENT, format_interval, format_model, format_number
 from fedkd.results.seed_result import SeedResult, kept_round
 
@@ -186,7 +186,7 @@ def _model_scores(
     is_comparison = len(students) > 1
     has_dp = any(math.isfinite(student.epsilon) for student in students)
     models = (
-        # On other sites' samples, a site's model says nothing about what that site gains.
+        # On other sites' samples, a site's model only shows its gain if their classes differ.
         None if summary.sites else local_baseline(summary),
         *map(summary.row, (SERVER_MODEL, GENERATOR_BASELINE)),
         *students,
@@ -194,6 +194,10 @@ def _model_scores(
     )
     has_seeds = len(results) > 1
     rows = []
+    every = summary.sites and summary.sites.all_classes
+    if every and (alone := every.mean.score(OWN, metric)):
+        text = format_number(alone.mean) if is_comparison else ""
+        rows.append(Estimate(format_model(LOCAL_BASELINE), replace(alone, half_width=None), text))
     for model in filter(None, models):
         if score := model.metrics[metric].interval:
             is_student = model in students and not model.is_control

@@ -90,7 +90,10 @@ def test_share_gives_the_student_of_its_allow_list(share, allow, method, kinds):
     texts = pd.read_csv("public.csv").text.tolist()
     result = fedkd.fit(SITES, public=texts, share=share, method=method, overrides=BRIEF, n_jobs=1)
     assert released(result) == kinds
-    assert ", ".join(allow) in " ".join(str(result).split())
+    added = {"probabilities": "", "validation": " and validation losses"}.get(
+        share, f" and {share}"
+    )
+    assert f"Allowed probabilities{added} only" in " ".join(str(result).split())
 
     model = {"model": "bow", "hidden_size": 64 * (share == "embeddings")}
     scenario = {

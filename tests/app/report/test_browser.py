@@ -121,7 +121,7 @@ def test_html_report_layout_checker_detects_injected_defects(browser) -> None:
 def test_report_supports_filtering_sorting_and_tooltips(browser, tmp_path: Path) -> None:
     page = open_page(browser, 1400)
     page.goto(classification_page(tmp_path / "scenario" / "0123456789ab").as_uri())
-    for title in ("All models and metrics", "Scores by class", "Clients"):
+    for title in ("All models and metrics", "Scores by class", "Sites"):
         page.get_by_role("heading", name=title, exact=True).click()
     row = page.locator('.table tr[data-row="knot/sum/size"]').first
     page.locator(".choose summary").click()

@@ -83,7 +83,7 @@ def forecast_utility(
     units = "people" if counts_people else "samples"
     reason = (
         f"At this noise, a class needs about {required:,} {units} to keep three quarters of its "
-        f"signal, if the classes differ as much as in our benchmarks. We take the rarest to have "
+        f"signal, if the classes differ by a typical amount. We take the rarest to have "
         f"{rarest:,.0f} of {total:,} ({100 * frequency:.2g}%, {source})."
     )
     if rarest >= required:
