@@ -21,6 +21,7 @@ from fedkd.app.report.metrics import MetricStats, ScoreGroup, ScoreRow, compare_
 from fedkd.app.report.model_cards import source_names, write_model_cards
 from fedkd.app.report.opening import opening_html
 from fedkd.app.report.result_warnings import result_warnings
+from fedkd.app.report.sections.abstention import abstention_section
 from fedkd.app.report.sections.algorithms import algorithms_section
 from fedkd.app.report.sections.audit import audit_section
 from fedkd.app.report.sections.calibration import calibration_section, predictions_to_plot
@@ -126,7 +127,8 @@ def render_report(results: Sequence[SeedResult], summary: Summary) -> str:
         clients=client_tables(summary),
         controlled=[METRIC_SPECS[name] for name in measured_metrics(summary, _CONTROL_METRICS)],
         controls=compare_with_controls(summary) if has_costs else [],
-        calibration=calibration_section(results, {} if risk else predictions),
+        calibration=calibration_section(results, {} if risk else predictions)
+        + abstention_section(results),
         confusions=confusion_section(predictions, labels) if labels else "",
         f1_table=_per_class_f1(per_class),
         per_class=per_class,

@@ -154,6 +154,7 @@ def test_report_leaves_out_the_sections_whose_data_is_missing(tmp_path: Path, ht
         "Ground cost",
         "Entropy-matched control",
         "Calibration",
+        "Leaving unsure samples to a person",
         "Sites",
         "Runtime",
     }

@@ -194,7 +194,9 @@ def personalize_client(
         is_fair = files.has_fair_tests
         if config.deployed:  # A simulation has already chosen its test samples.
             site, is_fair = _keep_fair_tests(site, files)
-        result, recipe = fit_personalized(student, site.train, site.own_model, site.queries)
+        result, recipe = fit_personalized(
+            student, site.train, site.own_model, site.queries, site.test
+        )
         own = None
         if recipe is None:
             own = site.predict_pretrained(site.test.inputs)
@@ -203,6 +205,8 @@ def personalize_client(
             own = site.predict(fitted or recipe.fit(site.train), site.test.inputs)
         positive = student.rule.positive
         shared, personalized = (site.predict(m.model, site.test.inputs) for m in (student, result))
+        if result.blend.temperature and site.can_calibrate_on_test:
+            personalized = site.calibrate_out_of_fold(personalized, result.blend)
         outcomes = site.outcomes(shared, own, personalized, result.blend)
         unfair = {} if is_fair else {config.name: UNFAIR_TEST_SET}
         comparison = score_sites({config.name: [outcomes]}, positive, student.bins, unfair)
@@ -257,7 +261,8 @@ def save_client_model(folder: Path, student: Path) -> None:
                 model, comparison = personalize_client(find_client(folder, None, student), target)
                 verdict = describe_gain(comparison, model.class_names)
                 write_text(verdict_file(target), verdict)
-                level = logging.INFO if model.blend.intercept else logging.WARNING
+                is_complete = model.blend.intercept and model.is_calibrated
+                level = logging.INFO if is_complete else logging.WARNING
                 logger.log(level, "Saved this client's model in %s. %s", target, model.describe())
             relink(folder / MODEL_LINK, target)
         except FedkdError as error:
