@@ -20,10 +20,9 @@ from fedkd.data.split.exposure import COPY, GIVEN, NEIGHBOR, describe_exposure, 
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.data.split.holdout import SEEN, TESTED
 from fedkd.errors import Notice
+from fedkd.metrics.site_scores import MIN_TEST_SAMPLES
 from fedkd.models import is_pretrained
 from fedkd.results.seed_warnings import UNFAIR_SAMPLES, UPPER_BOUND, warning_code
-
-MIN_FAIR_SAMPLES = 50  # With fewer, an accuracy's margin of error can exceed 0.14.
 
 
 @dataclass(frozen=True)
@@ -43,7 +42,7 @@ class Doubt:
 
 def has_enough(is_fair: BoolArray) -> bool:
     """Return whether the marked samples can stand for a test set, which may itself be small."""
-    return bool(is_fair.sum() >= min(MIN_FAIR_SAMPLES, len(is_fair) / 2))
+    return bool(is_fair.sum() >= min(MIN_TEST_SAMPLES, len(is_fair) / 2))
 
 
 def keep_fair_tests(
@@ -153,7 +152,7 @@ def _explain_no_tests(data: FederatedData, parent: SavedParent | None) -> Iterat
     """Say why an update has no test set, if that is for want of samples that would be fair."""
     num_samples = sum(len(client.train) for client in data.clients)
     num_unseen = Lineage(parent).count_unseen(data.clients) if parent else None
-    if num_unseen is not None and num_unseen < min(MIN_FAIR_SAMPLES, num_samples):
+    if num_unseen is not None and num_unseen < min(MIN_TEST_SAMPLES, num_samples):
         text = (
             f"An earlier student has trained on {num_samples - num_unseen:,} of the "
             f"{num_samples:,} samples, so there is no test score. Add new samples, or score the "

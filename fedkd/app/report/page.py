@@ -165,9 +165,10 @@ def _facts(results: Sequence[SeedResult]) -> list[tuple[str, str]]:
 
 
 def _describe_model(table: Mapping[str, Any]) -> str:
-    """Name a model by its type and the settings that the scenario gives it."""
-    settings = ", ".join(f"{key} = {value}" for key, value in table.items() if key != "model")
-    return format_model(table.get("model", ""), shorten(settings, _MAX_FACT_WIDTH))
+    """Name a model by its type and any checkpoint or estimator. The scenario has its settings."""
+    names = (str(table.get(key, "")) for key in ("name", "encoder", "estimator"))
+    public = ", ".join(name for name in names if name and not name.startswith("<"))  # not a path
+    return format_model(table.get("model", ""), shorten(public, _MAX_FACT_WIDTH))
 
 
 def _score_row(
