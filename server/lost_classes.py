@@ -83,7 +83,7 @@ def report_lost_classes(
         teachers: The first round's predictions.
         is_counted: Marks the classes that stand out in the statistics, shape (num_classes,).
     """
-    is_taught = find_declared(teachers)
+    is_taught = find_declared(teachers, abstentions=0.5)  # The others may have taught nothing.
     if is_taught is None:
         # With two classes, a student that never predicts the rare one may still rank its risk.
         has_absence = any(warning_code(w) in _ABSENCE_CODES for w in context.folder.warnings())

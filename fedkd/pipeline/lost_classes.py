@@ -16,10 +16,11 @@ from fedkd.models.determinism import single_thread
 from fedkd.models.training.trainer import predict_proba
 
 
-def find_declared(teachers: Ensemble) -> BoolArray | None:
+def find_declared(teachers: Ensemble, abstentions: float = 1.0) -> BoolArray | None:
     """Mark the classes of the teachers that have answered, or return None if none lists any.
 
-    A teacher lists them, or its class frequencies, unless it has them all or is under DP.
+    A teacher lists them, or its class frequencies, unless it has them all or is under DP. It
+    counts if it has no answer for less than the fraction ``abstentions`` of the samples.
     """
     priors = reported_priors(teachers)
     if teachers.coverage is None and not priors.any():
@@ -28,7 +29,7 @@ def find_declared(teachers: Ensemble) -> BoolArray | None:
     if teachers.coverage is not None:
         has_class &= teachers.coverage > 0
     if teachers.mask is not None:
-        has_class &= teachers.mask.any(axis=1, keepdims=True)
+        has_class &= (~teachers.mask).mean(axis=1, keepdims=True) < abstentions
     return np.asarray(has_class.any(axis=0))
 
 

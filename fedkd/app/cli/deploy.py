@@ -192,6 +192,7 @@ def fetch(
     from fedkd.app.deploy.students.fetch import fetch_students
     from fedkd.app.deploy.students.parent_comparison import compare_with_parent, fetch_parent
     from fedkd.app.deploy.students.personalize import reuse_job_embeddings, save_client_model
+    from fedkd.federation.deployment_settings import STUDENT_LINK
     from fedkd.text import sanitize
 
     check_writable(folder, is_dir=True)
@@ -205,7 +206,8 @@ def fetch(
             typer.echo(student)
             if comparison := compare_with_parent(folder, student):
                 typer.echo(sanitize(comparison), err=True)  # Scripts capture the paths.
-        save_client_model(folder, students[0])
+        if (folder / STUDENT_LINK).resolve() == students[0]:
+            save_client_model(folder, students[0])
 
 
 @app.command()

@@ -108,3 +108,4 @@ def test_only_a_teacher_that_has_answered_declares_classes():
     assert find_declared(teachers).all()
     teachers.mask = np.array([[True, False], [False, False]])
     assert find_declared(teachers).tolist() == [True, True, False]
+    assert not find_declared(teachers, abstentions=0.5).any()
