@@ -122,6 +122,23 @@ class ClassTable:
         found = {label: spellings.get(label, label) for label in labels}
         return {label: self.renamed.get(name, name) for label, name in found.items()}
 
+    def look_up_cells(self, labels: Collection[str]) -> dict[str, str]:
+        """Like :meth:`look_up`, for a file, which may spell a class in several ways.
+
+        Each name is read alone, as :meth:`find` reads it. Only all numbers together show whether
+        they count as the declared ones do.
+
+        Example:
+            >>> ClassTable({"bad": "bad", "good": "good"}).look_up_cells(["bad", "BAD"])
+            {'bad': 'bad', 'BAD': 'bad'}
+        """
+        return {
+            label: name
+            if name in self.inherited or label.isdecimal()
+            else self.look_up([label])[label]
+            for label, name in self.look_up(labels).items()
+        }
+
     def find(self, labels: AnyArray) -> Int64Array:
         """Return the index of the student's class that each label equals or names, or else -1.
 

@@ -9,6 +9,10 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.data.schema.cells import is_missing, is_missing_word
 
 CODES = (-1, -9, -99, -100, -999, -9999, -99999)  # -100 is PyTorch's `ignore_index`.
+HIGH_CODES = (99, 999, 9999, 99999)
+MAX_SCALE = 20  # The end of a scale beyond which a high code is no class.
+_MAX_SPARSE_SCALE = 10  # Likewise, if the data lack some of its levels.
+_SURVEY_CODE = re.compile(r"9+[678]|77+|88+")  # Beside 99, "refused" and "don't know" have these.
 _NUMBER = re.compile(r"[+-]?\d+(\.\d+)?", re.ASCII)
 _RATING = re.compile(r"[+-]?\d|[★⭐]")
 _WORD = re.compile(
@@ -25,6 +29,7 @@ def find_unlabeled(
     """Return the labels that are no classes, but mark rows as unlabeled.
 
     A code such as -1 is one if no class is negative, and it is not the lower end of -1, 0 and 1.
+    One such as 99 is if the classes are few, and any numbers among them form a short scale.
     A word such as "unknown" may be a class like "other". It is a marker only among numbered
     classes, or beside the two outcomes of a table.
 
@@ -36,6 +41,8 @@ def find_unlabeled(
     Example:
         >>> find_unlabeled(["-1", "0", "1", "2"]), find_unlabeled(["-1", "0", "1"])
         ({'-1'}, set())
+        >>> find_unlabeled(["1", "2", "5", "99"]), find_unlabeled(["9", "19", "99"])
+        ({'99'}, set())
     """
     free = set(labels).difference(declared)
     markers = set(filter(_WORD.fullmatch, free))
@@ -50,6 +57,12 @@ def find_unlabeled(
         if min(others, default=0) >= 0 and not is_scale:
             markers.add(code)
     words = set(filter(is_unknown_outcome, free))
+    high = {label for label in free if numbers.get(label) in HIGH_CODES}
+    high |= {label for label in free if high and _SURVEY_CODE.fullmatch(label)}
+    scale = set(labels) - markers - words - high
+    end = max((abs(numbers.get(label, 0)) for label in scale), default=0)
+    if len(scale) <= MAX_SCALE + 1 and end <= max(_MAX_SPARSE_SCALE, len(scale)):
+        markers |= high
     rest = set(labels) - markers - words
     if (is_table and len(rest) == 2) or all(map(_RATING.match, rest)):
         markers |= words
@@ -57,13 +70,14 @@ def find_unlabeled(
 
 
 def blank_codes(target: Float64Array, edges: Sequence[float]) -> Float64Array:
-    """Replace the codes in a quantity by NaN, unless its bins' ``edges`` reach below zero.
+    """Replace the codes in a quantity by NaN, unless its bins' ``edges`` come near them.
 
     Example:
         >>> blank_codes(np.array([3.0, -1.0]), [0, 5, 9]).tolist()
         [3.0, nan]
     """
-    return target if edges[0] < 0 else np.where(np.isin(target, CODES), np.nan, target)
+    codes = (*(CODES if edges[0] >= 0 else ()), *(HIGH_CODES if edges[-1] <= MAX_SCALE else ()))
+    return np.where(np.isin(target, codes), np.nan, target)
 
 
 def is_unknown_outcome(name: str) -> bool:

@@ -41,7 +41,7 @@ def test_proposed_bins_keep_the_range_and_mean_that_five_people_share(target):
 
 def test_labels_are_binned_like_pandas_and_outliers_are_reported(tmp_path):
     frame = stays(100).astype({"target": object})
-    frame.loc[:2, "target"] = [99, "4", "4.0"]
+    frame.loc[:2, "target"] = [90, "4", "4.0"]
     frame.to_csv(file := tmp_path / "a.csv", index=False)
     data = DataConfig(source=str(file), input_type="table", label_column="target", test_size=0)
     labels = LabelsConfig(bins=(-5, 4, 6.5, 15))

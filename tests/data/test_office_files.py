@@ -77,14 +77,60 @@ def test_zero_and_an_empty_string_are_results_of_formulas(tmp_path, settings):
     assert cells(file)["b"] == [0, 4, None]
 
 
-@pytest.mark.parametrize("address", ["A1048576", "XFD9000"])
-def test_stray_cell_far_beyond_the_data_is_named_but_an_empty_one_is_ignored(tmp_path, address):
+@pytest.mark.parametrize(("address", "corner"), [("A1048576", "B1048576"), ("XFD9000", "XFD9000")])
+def test_stray_cell_far_beyond_the_data_is_named_but_an_empty_one_is_ignored(
+    tmp_path, address, corner
+):
     rows = [["a", "b"], [1, 2]]
     file = write_workbook(tmp_path / "a.xlsx", s=[*rows, [Xml(f'<c r="{address}"><v>1</v></c>')]])
-    with raises(DataError, code="sheet_too_large", value=address):
+    with raises(DataError, code="sheet_too_large", value=corner):
         cells(file)
     write_workbook(file, s=[*rows, [Xml(f'<c r="{address}" s="1"/>')]])
     assert cells(file) == {"a": [1], "b": [2]}
+
+
+SPACE = 't="inlineStr"><is><t> </t></is>'
+
+
+@pytest.mark.parametrize(
+    "stray",
+    [
+        f'</row><row r="1048576"><c {SPACE}</c>',
+        f"<c r='A1048576' {SPACE}</c>",
+        f'<c\nr = "a1048576" {SPACE}</c>',
+        '<x:c r="A1048576"><!-- a comment --><x:v>1</x:v></x:c>',
+    ],
+)
+def test_extent_is_found_however_a_cell_is_written(tmp_path, stray):
+    file = write_workbook(tmp_path / "a.xlsx", s=[[f"c{n}" for n in range(90)], [Xml(stray)]])
+    with raises(DataError, code="sheet_too_large", value="CL1048576"):
+        cells(file)
+
+
+def test_sheets_that_are_each_small_enough_count_together(tmp_path):
+    sheet = [["a", "b"], [Xml('<c r="B200000"><v>1</v></c>')]]
+    with raises(DataError, code="sheet_too_large"):
+        cells(write_workbook(tmp_path / "a.xlsx", one=sheet, two=sheet))
+
+
+@pytest.mark.parametrize("pattern", ["%d/%m/%Y", "%m/%d/%y", "%d.%m.%Y"])
+def test_dates_that_a_spreadsheet_has_half_swapped_are_refused(tmp_path, pattern):
+    def load(spell):
+        rows = [[spell(day.date()), day.day, "ab"[day.day % 2]] for day in DAYS]
+        file = write_workbook(tmp_path / "a.xlsx", s=[["seen", "x", "label"], *rows])
+        return load_corpus(
+            DataConfig(source=str(file), input_type="table", test_size=0), LabelsConfig(), 0
+        )
+
+    def swap(day):
+        return day.replace(month=day.day, day=day.month) if day.day <= 12 else f"{day:{pattern}}"
+
+    with raises(DataError, code="swapped_dates", value="seen"):
+        load(swap)
+    with raises(DataError, code="swapped_dates", value="seen"):
+        predicted(draft_schema([{"seen": list(DAYS)}]), seen=[swap(day) for day in DAYS])
+    mixed = load(lambda day: day if day.day % 2 else f"{day:{pattern}}")
+    assert mixed.splits["train"].inputs.numbers[:, 0].tolist() == SINCE_1970
 
 
 def test_labels_of_a_count_leave_it_a_number_unless_they_mean_no_answer(tmp_path):

@@ -16,7 +16,6 @@ from fedkd.app.infer.settings import (
     topic_settings,
 )
 from fedkd.app.infer.site_roles import (
-    PASS_GROUPS,
     choose_site_roles,
     describe_choices,
     read_public_columns,
@@ -35,6 +34,7 @@ from fedkd.data.readers.cleaning import sort_class_names, to_label
 from fedkd.data.roles.choices import choose_text
 from fedkd.data.roles.data_profile import (
     ColumnRoles,
+    Columns,
     DataProfile,
     Tables,
     check_num_classes,
@@ -49,8 +49,8 @@ from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.schema.extension import extend_draft
+from fedkd.data.schema.notations import unify_notations
 from fedkd.data.schema.readings import describe_readings
-from fedkd.data.types.array import Arrays
 from fedkd.errors import ArgumentError, Notice, closest
 from fedkd.text import sanitize
 
@@ -62,7 +62,7 @@ class InferredScenario:
     Attributes:
         settings: Its tables.
         notices: The decisions that the user should know about.
-        label: How the label column was read, if the inputs are tables or texts.
+        label: How the label column was read, unless the scenario finds topics.
     """
 
     settings: dict[str, Any]
@@ -130,7 +130,8 @@ def infer_scenario(
     """
     tables, codes = read_site_tables(sites, given)
     clients = [site for site in sites if site.key != SERVER_KEY]
-    if clients[0].unnamed_shape is None:  # The columns of an array or of texts have no roles.
+    is_tensor = clients[0].tensor_type is not None
+    if clients[0].unnamed_shape is None and not is_tensor:  # Unnamed columns have no roles.
         own = list(tables.values())[: len(clients)]
         given = parent.complete_roles(given, list(merge_columns(own)))
         tables, given = settle_text(tables, given, partial(read_public_columns, request.public))
@@ -158,9 +159,9 @@ def infer_scenario(
     division = one_client_per_site(len(clients))
     settings = {"name": "fit", **classifier_settings(request, profile, order, division)}
     parts = list(tables.values())
-    draft = (
-        None if schema else draft_data_schema(profile, parts, request, has_backbone=has_backbone)
-    )
+    draft = None
+    if not (schema or is_tensor):  # The run takes the layout of tensors from its queries.
+        draft = draft_data_schema(profile, parts, request, has_backbone=has_backbone)
     draft = draft and extend_draft(draft, parent.schema)
     if schema or draft:
         settings["data"]["schema"] = schema or draft
@@ -172,11 +173,17 @@ def infer_scenario(
     left_out = explain_unused(profile, client_tables, left_out)
     notices += describe_choices(given, roles, left_out, client_tables)
     if draft:
-        notices += describe_readings(draft, parts)
+        notices += describe_readings(
+            draft, unify_notations([_select(part, draft.names) for part in parts])
+        )
         notices += [
             _describe_strings(name, codes[name]) for name in roles.features if name in codes
         ]
     return InferredScenario(settings, notices, column)
+
+
+def _select(table: Columns, names: Sequence[str]) -> Columns:
+    return {name: table[name] for name in names if name in table}
 
 
 def _profile_sites(
@@ -238,54 +245,6 @@ def _keep_needed_columns(
     return roles, {name: reason for name, reason in left_out.items() if name not in kept}
 
 
-def tensor_scenario(
-    sites: Sequence[SiteData],
-    server: SiteData | None,
-    given: ColumnRoles,
-    input_type: str,
-    unused: Mapping[str, Any],
-    *,
-    parent: Inheritance = NO_PARENT,
-) -> InferredScenario:
-    """Return the scenario for arrays or images, which have no columns to infer anything from.
-
-    Args:
-        sites: The sites.
-        server: Any data of the server, which may add classes.
-        given: The names of their label column and any group column.
-        input_type: "array" or "image".
-        unused: The arguments of ``fit`` that must not be set, by name.
-        parent: The classes of any earlier student, which the new one keeps.
-    """
-    for key, value in unused.items():
-        if value is not None and value is not False:
-            raise ArgumentError("$key only applies to tables and texts.", key=key, hint="Omit it.")
-    for site in sites:
-        if given.group and any(given.group not in frame for frame in site.frames.values()):
-            message = f"$key is $value, but `{site.key}` has no such column."
-            raise ArgumentError(message, key="group", value=given.group, hint=PASS_GROUPS)
-    if input_type == Arrays.name:
-        _check_arrays(sites)
-    label = str(given.label)
-    clients = one_client_per_site(len(sites))
-    if server and server.tensor_type:
-        sites = [*sites, server]
-    cells = {site.key: site.frames["train"][label].tolist() for site in sites}
-    present = {to_label(cell) for part in cells.values() for cell in part}
-    class_names = sort_class_names({*present, *parent.classes.inherited})
-    original = _original_labels(
-        sites, cells, [None] * len(sites), class_names, parent.classes.inherited
-    )
-    group = {"group_column": given.group} if given.group else {}
-    settings = {
-        "name": "fit",
-        "clients": clients,
-        "data": {"input_type": input_type, "label_column": label, **group},
-        "labels": {"original": original},
-    }
-    return InferredScenario(settings, [])
-
-
 def topic_scenario(
     request: UserRequest, sites: Sequence[SiteData], given: ColumnRoles, num_topics: int
 ) -> InferredScenario:
@@ -302,16 +261,6 @@ def topic_scenario(
     roles = replace(given, text=choose_text(tables, given), label=given.label or "label")
     settings = topic_settings(request, roles, num_topics, one_client_per_site(len(sites)))
     return InferredScenario({"name": "topics", **settings}, [])
-
-
-def _check_arrays(sites: Sequence[SiteData]) -> None:
-    """Refuse samples of several shapes now, since any advice on public data would be premature."""
-    schema = None
-    for site in sites:
-        samples = site.frames["train"].iloc[:, 0]
-        arrays = Arrays.from_columns({"x": samples}, f"`{site.key}`", None)
-        schema = schema or arrays.schema
-        arrays.conform(schema, f"`{site.key}`")
 
 
 def _refuse_ids(label: str, parts: Iterable[Sequence[Any]], columns: Sequence[str]) -> None:

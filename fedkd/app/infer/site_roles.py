@@ -70,15 +70,21 @@ def choose_site_roles(
     """Return the roles, why some columns are not inputs (by name), and warnings about guesses."""
     columns = list(merge_columns(list(tables.values())))
     unnamed_shape = sites[0].unnamed_shape
+    is_unnamed = unnamed_shape is not None or sites[0].tensor_type is not None
     lacks_group = given.group and any(given.group not in table for table in tables.values())
-    if unnamed_shape is not None and (given.text or lacks_group):
+    if is_unnamed and (given.text or lacks_group):
         key = "text" if given.text else "group"
         hint = "Omit it, or pass DataFrames." if given.text else PASS_GROUPS
-        raise ArgumentError("$key names a column, but X has no column names.", key=key, hint=hint)
-    if unnamed_shape is not None:
+        message = "$key is $value, but X has no such column."
+        raise ArgumentError(message, key=key, value=given.text or given.group, hint=hint)
+    if is_unnamed:
         cells = merge_columns(list(tables.values()))[str(given.label)]
         notices = questions.check_label_lists(str(given.label), cells, is_chosen=True)
         group = given.group or None
+        if unnamed_shape is None:  # An array or an image is one cell.
+            is_chosen = given.input_type in ("array", "image")
+            kind = given.input_type if is_chosen else str(sites[0].tensor_type)
+            return ColumnRoles("", given.label, None, (columns[0],), kind, group), {}, notices
         if unnamed_shape == ():
             return ColumnRoles("text", given.label, None, group=group), {}, notices
         # `predict` finds an array's columns by position, so all of them stay.

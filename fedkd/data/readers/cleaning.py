@@ -28,8 +28,9 @@ from fedkd.data.readers.tables import (
     Table,
 )
 from fedkd.data.samples import MAX_LISTED, format_truncated, select_rows
-from fedkd.data.schema import DataSchema, apply_schema
+from fedkd.data.schema import Column, DataSchema, apply_schema
 from fedkd.data.schema.cells import NamedNumber, is_missing, strip_limit
+from fedkd.data.schema.notations import respell_numbers
 from fedkd.data.types import get_input_type
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
@@ -72,8 +73,7 @@ def clean_tables(
     labeled = {split: table for split, table in raw.items() if "label" in table.values}
     targets = {}
     if columns.bins:
-        schema = columns.label_schema
-        targets = {s: to_target(table.values["label"], schema) for s, table in labeled.items()}
+        targets = {s: _read_target(table.values["label"], columns) for s, table in labeled.items()}
         targets = {split: blank_codes(target, columns.bins) for split, target in targets.items()}
         labels = {s: _bin_labels(targets[s], columns.bins) for s in labeled}
     else:
@@ -192,6 +192,14 @@ def to_target(cells: Sequence[object], schema: DataSchema | None = None) -> Floa
     target, rows, others = to_cells(cells).split_numbers(shortcuts=False)
     target[rows] = others.apply(_number_or_nan, np.float64)
     return np.where(np.isfinite(target), target, math.nan)
+
+
+def _read_target(cells: Sequence[object], columns: ColumnNames) -> Float64Array:
+    """Read one file's quantity, in its own notation unless DP rules that out."""
+    schema = columns.label_schema or DataSchema(fields=(Column(name="label", type="number"),))
+    (name,) = schema.names
+    own = respell_numbers(schema, {name: cells}) if columns.infer_labels else {}
+    return to_target(own.get(name, cells), columns.label_schema)
 
 
 def _number_or_nan(cell: object) -> float:

@@ -12,6 +12,8 @@ from fedkd.data.readers.sources import Source
 from fedkd.data.readers.tables import ColumnNames, Table
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema, report_findings
+from fedkd.data.schema.misreading import refuse_swapped_dates
+from fedkd.data.schema.notations import unify_notations
 from fedkd.data.schema.readings import describe_readings
 from fedkd.data.schema.units import refuse_mixed_units
 from fedkd.data.schema.validation import REPAIR_CODES, find_drift, summarize_repeats
@@ -74,11 +76,11 @@ def conform_sources(
                     repair=data.repairs_cells,
                     is_test=split == test_split,
                     row_numbers=table.row_numbers,
-                    infer_dates=not uses_dp,
+                    infer_notation=not uses_dp,
                 )
                 if split != test_split and any(notice.code in REPAIR_CODES for notice in found):
                     # Some of these rows may yet be held out, or be in a fold that is tested.
-                    unrepaired, _ = table.inputs.apply(schema, infer_dates=not uses_dp)
+                    unrepaired, _ = table.inputs.apply(schema, infer_notation=not uses_dp)
                     rows = replace(rows, unrepaired=unrepaired)
                 extra = {n.details["column"]: n for n in found if n.code == "schema_extra"}
                 repeated = {extra[name] for name in ignored.intersection(extra)}
@@ -106,7 +108,7 @@ def validate_cells(
     repair: bool,
     is_test: bool,
     row_numbers: Sequence[int] = (),
-    infer_dates: bool = False,
+    infer_notation: bool = False,
 ) -> tuple[TableRows, list[Notice]]:
     """Read a file's rows with a schema. Simulations and deployed clients both use this.
 
@@ -122,7 +124,8 @@ def validate_cells(
         is_test: Whether the rows are only scored. They may then have other categories than a
             drafted schema even without ``repair``, since it says nothing about later data.
         row_numbers: Each row's number in the file, if known, to locate a bad cell.
-        infer_dates: Whether the file's dates may show their order of day and month. Not under DP.
+        infer_notation: Whether the file may show its own separators, and its order of day and
+            month. Not under DP.
 
     Returns:
         The parsed rows, and a warning for each column that is not read literally.
@@ -130,7 +133,11 @@ def validate_cells(
     Raises:
         DataError: If a cell violates the schema, and that is not accepted.
     """
-    rows, findings = rows.apply(schema, repair=repair and not is_test, infer_dates=infer_dates)
+    if infer_notation:
+        refuse_swapped_dates(schema, rows.raw_cells or {}, origin)
+    rows, findings = rows.apply(
+        schema, repair=repair and not is_test, infer_notation=infer_notation
+    )
     if is_test and schema.is_drafted:
         findings += find_drift(schema, rows.cells())
     keeps_values = is_test and (repair or schema.is_drafted)
@@ -183,7 +190,7 @@ def describe_inferred_types(schema: DataSchema, tables: Sequence[TableRows]) -> 
     """Say which undeclared columns are ambiguous, or were taken for dates, amounts or free text."""
     if schema.origin != "inferred":
         return []
-    notices = describe_readings(schema, [rows.raw_cells or {} for rows in tables])
+    notices = describe_readings(schema, unify_notations([rows.raw_cells or {} for rows in tables]))
     for column in schema.fields:
         if column.kind == "date":
             reading = "dates" if "%" not in column.format else f"dates like {column.format}"

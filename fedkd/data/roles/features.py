@@ -23,6 +23,7 @@ from fedkd.data.roles.data_profile import (
     merge_columns,
     profile_sources,
 )
+from fedkd.data.roles.opinions import find_opinions
 from fedkd.data.roles.options import NO_COLUMN, option
 from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
@@ -41,6 +42,10 @@ _FORMAT_NAMES = {"default": "ISO 8601", "any": "several"}
 IS_CONSTANT = "the same value in every row"
 MIXES_DATES = "dates in different formats"
 NAMES_THE_SITE = "one value per file, so it only names the site"
+_IS_OPINION = (
+    "an annotator's or a model's opinion of the label, which new rows lack; if they have it, list "
+    "it with the other inputs in `data.input_columns`"
+)
 _COPIES_THE_LABEL = "a copy of the label; if it is a real input, list it in `data.input_columns`"
 
 
@@ -74,7 +79,9 @@ def choose_features(
         elif formats := _conflicting_date_formats(name, tables):
             found = format_truncated([f"{pattern} in {file}" for pattern, file in formats.items()])
             left_out[name] = f"{MIXES_DATES} ({found}); convert them to one"
-    features = tuple(name for name in usable if name not in left_out and name != roles.group)
+    candidates = [name for name in usable if name not in left_out and name != roles.group]
+    left_out |= dict.fromkeys(find_opinions(candidates, tables, str(roles.label)), _IS_OPINION)
+    features = tuple(name for name in candidates if name not in left_out)
     if not features:
         reasons = format_truncated([f"{name} ({reason})" for name, reason in left_out.items()])
         raise DataError(f"No column is left as an input: {reasons}.", code="no_input_columns")

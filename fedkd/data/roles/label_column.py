@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from fedkd._utils.arrays import Float64Array
-from fedkd.columns.cells import Categorical, chain_cells
+from fedkd.columns.cells import Categorical
 from fedkd.columns.names import matches
 from fedkd.columns.people import select_people
 from fedkd.columns.typical_names import NAMES, SCALES, TABLE_NAMES
@@ -31,7 +31,7 @@ from fedkd.data.roles.data_profile import (
 from fedkd.data.roles.options import option
 from fedkd.data.roles.questions import Question
 from fedkd.data.samples import format_truncated
-from fedkd.data.unlabeled import find_unlabeled
+from fedkd.data.unlabeled import HIGH_CODES, MAX_SCALE, find_unlabeled
 from fedkd.errors import DataError, Notice
 
 _MIN_BINS = 3
@@ -188,7 +188,7 @@ def _choose_bins(
     is_categorical = any(isinstance(t.get(str(roles.label)), Categorical) for t in tables.values())
     if num_bins == 0 or roles.label is None or (num_bins is None and is_categorical):
         return None, []
-    cells = chain_cells(table[roles.label] for table in tables.values() if roles.label in table)
+    cells = questions.pool_labels(tables.values(), roles.label)
     target = questions.read_target(cells, questions.target_schema(tables.values(), roles))
     if target is None and num_bins is None:
         return None, []
@@ -200,6 +200,9 @@ def _choose_bins(
     num_marked = np.count_nonzero(target == -1)
     if np.count_nonzero(target < 0) == num_marked > np.count_nonzero(target == 0):
         target[target == -1] = np.nan
+    is_high = np.isin(target, HIGH_CODES)
+    if not (target[~is_high] > MAX_SCALE).any() and np.isfinite(target[~is_high]).any():
+        target[is_high] = np.nan
     has_number = ~np.isnan(target)
     target = target[has_number]
     if num_bins is None:

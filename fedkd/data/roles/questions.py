@@ -23,6 +23,7 @@ from fedkd.data.roles.value_counts import count_values
 from fedkd.data.samples import format_truncated
 from fedkd.data.schema import Column, DataSchema
 from fedkd.data.schema.draft import infer_type
+from fedkd.data.schema.notations import unify_notations
 from fedkd.data.schema.special_values import find_missing_codes
 from fedkd.errors import SEE_MULTI_LABEL, DataError, Notice
 
@@ -96,13 +97,17 @@ def label_question(columns: Columns, roles: ColumnRoles) -> Question | None:
     return Question(text, "--label", (label, *rivals))
 
 
+def pool_labels(tables: Iterable[Columns], label: str) -> Sequence[Any]:
+    """Return the label's cells in all files that have it, with any numbers in one notation."""
+    parts = unify_notations([{label: table[label]} for table in tables if label in table])
+    return chain_cells(part[label] for part in parts)
+
+
 def target_schema(tables: Iterable[Columns], roles: ColumnRoles) -> DataSchema | None:
     """Declare a table's numeric label if it has a notation or special values."""
     if roles.label is None or not roles.features or roles.input_type != "table":
         return None
-    column = infer_type(
-        roles.label, chain_cells(t[roles.label] for t in tables if roles.label in t)
-    )
+    column = infer_type(roles.label, pool_labels(tables, roles.label))
     is_special = column.kind == "number" and column != Column(name=roles.label, type="number")
     return DataSchema(fields=(column,)) if is_special else None
 

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ from fedkd.columns.cells import Cells, to_cells
 from fedkd.columns.people import MIN_COUNT
 from fedkd.data.schema.cells import parse_date, parse_number, swap_day_and_month
 from fedkd.data.schema.model import Column, DataSchema
+from fedkd.data.schema.notations import respell_numbers
 from fedkd.data.schema.readings import THOUSANDS_OR_DECIMALS, decimal_marks
 from fedkd.data.schema.validation import MAX_EXAMPLES, MAX_FRACTION, InvalidCells, possible_readings
 from fedkd.errors import DataError
@@ -20,11 +22,15 @@ MAX_AMBIGUOUS_FRACTION = 0.05  # So few may be typing errors.
 _NUM_PROBES = 1000  # rows
 _POINT_BEFORE_THOUSANDS = re.compile(r"-?[1-9]\d{0,2}\.\d{1,3}")  # A float drops final zeros.
 _ANY_DELIMITER = re.compile(r"""[][(){}'";,|/+\n]""")
+_DAY_AND_MONTH = re.compile(r"(\d\d?)[/.-](\d\d?)[/.-]\d{2,4}")
+_ISO_DATE = re.compile(r"\d{4}-(\d\d)-(\d\d)")
+_EARLY_IN_MONTH = 12 / 30.4  # the chance that a day could be taken for a month
+_MAX_CHANCE = 0.001
 _Problem = tuple[str, str]  # the cause and the remedy
 
 
 class UnreadableColumnError(DataError, ValueError):
-    """A column of inputs for predictions, which may be a file or an argument, would be misread."""
+    """A column of a file or an argument would be misread."""
 
 
 def refuse_misread_columns(
@@ -43,6 +49,8 @@ def refuse_misread_columns(
         findings: What it found in doing so.
         origin: Name of the file or argument.
     """
+    refuse_swapped_dates(schema, raw, origin)
+    raw = {**raw, **respell_numbers(schema, raw)}
     unread = {f.column: f for f in findings if f.kind in ("invalid", "unknown_category")}
     errors = []
     for column in schema.fields:
@@ -61,6 +69,42 @@ def refuse_misread_columns(
             break
     if errors:
         raise UnreadableColumnError.from_errors(errors)
+
+
+def refuse_swapped_dates(schema: DataSchema, raw: Mapping[str, Any], origin: str) -> None:
+    """Refuse dates of which a spreadsheet has converted some, with the day taken for the month.
+
+    It converts "05/03/2024" in its own order, and leaves "25/03/2024" as text. So no converted day
+    exceeds 12, and each text has a number that does. A few later entries may be right.
+
+    Args:
+        schema: The columns.
+        raw: The cells of one file as given.
+        origin: Name of the file or argument.
+    """
+    for name in (c.name for c in schema.fields if c.kind == "date" and c.name in raw):
+        if isinstance(raw[name], np.ndarray) and raw[name].dtype != object:
+            continue
+        cells = [str(cell).strip() for cell in to_cells(raw[name]).coded.values]
+        texts = {
+            m[0]: max(map(int, m.groups())) > 12 for m in map(_DAY_AND_MONTH.match, cells) if m
+        }
+        if not texts:
+            continue
+        days = {m[0]: int(m[2]) <= 12 for m in map(_ISO_DATE.match, cells) if m and m[1] != m[2]}
+        fits = all(
+            1 - fmean(own.values()) <= MAX_AMBIGUOUS_FRACTION for own in (texts, days) if own
+        )
+        chance = _EARLY_IN_MONTH ** len(days) * (1 - _EARLY_IN_MONTH) ** len(texts)
+        if days and fits and chance < _MAX_CHANCE:
+            raise UnreadableColumnError(
+                f"The column $value of {origin} mixes texts such as {next(iter(texts))!r} with "
+                f"dates such as {next(iter(days))}, whose days never exceed 12. A spreadsheet has "
+                "probably swapped the day and month of those dates.",
+                value=name,
+                code="swapped_dates",
+                hint="Import the original file again, with this column as text.",
+            )
 
 
 def _check_categories(
@@ -193,7 +237,7 @@ def _check_integers(column: Column, cells: Any, values: Float64Array) -> Iterato
 
 
 def _check_decimal_mark(column: Column, cells: Cells) -> Iterator[_Problem]:
-    """Find cells such as "1.250", if the others have another decimal mark than the student's."""
+    """Find cells such as "1.250", if a few others have another decimal mark than the student's."""
     other = "," if column.decimal_char == "." else "."
     if not cells.has_substring(other):
         return

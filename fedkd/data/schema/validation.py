@@ -159,11 +159,15 @@ def apply_schema(
 
 
 def parse_columns(
-    schema: DataSchema, cells: Mapping[str, Any], *, repair: bool = False, infer_dates: bool = False
+    schema: DataSchema,
+    cells: Mapping[str, Any],
+    *,
+    repair: bool = False,
+    infer_notation: bool = False,
 ) -> tuple[dict[str, Any], list[InvalidCells]]:
     """Like :func:`apply_schema`, but return the columns of strings as :class:`Coded`.
 
-    With ``infer_dates``, which DP rules out, dates of the format "any" have their day or
+    With ``infer_notation``, which DP rules out, dates of the format "any" have their day or
     their month first if the other order cannot read them all.
     """
     num_rows = len(next(iter(cells.values()), ()))
@@ -179,7 +183,7 @@ def parse_columns(
         if has_range_of_fractions(column):
             checked = checked.model_copy(update={"fraction": True})
         arrays[column.name], found = _read_column(checked, values, codes, repair=repair)
-        if infer_dates and found and column.kind == "date" and column.format == "any":
+        if infer_notation and found and column.kind == "date" and column.format == "any":
             own = checked.model_copy(update={"format": find_date_format(Coded.of(values).values)})
             arrays[column.name], found = _read_column(own, values, codes, repair=repair)
         findings += found

@@ -293,7 +293,7 @@ def load_labeled(
     names = tuple(table.inherited)
     renamed = rename_classes(content, ClassTable().with_settings(labels_config).renamed)
     if not labels_config.bins:
-        renamed = rename_classes(renamed, table.look_up(renamed.classes))
+        renamed = rename_classes(renamed, table.look_up_cells(renamed.classes))
     unknown = set(_training_classes(renamed)) - set(names)
     is_table = spec.input_type == "table"
     unknown -= find_unlabeled({*names, *unknown}, declared=names, is_table=is_table)

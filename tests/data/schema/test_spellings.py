@@ -61,7 +61,7 @@ def test_spelling_does_not_change_the_features(seed):
         ({}, "income", numbers("income", "."), "thousands"),
         ({}, "income", ROWS.income / 1000, "thousands"),
         ({}, "cost", ["1,250"] * 60, "decimals or thousands"),
-        ({}, "cost", ["1.250", "70,5"] * 30, "factor of 1,000"),
+        ({}, "cost", ["70,5"] + ["1.250"] * 59, "factor of 1,000"),
         ({}, "cost", [f"{cost} mg" for cost in ROWS.cost], "not numbers"),
         ({}, "seen", dates("%m/%d/%Y"), "day or the month"),
         ({"seen": dates("%m/%d/%Y")}, "seen", dates("%d/%m/%Y"), "day first"),
@@ -71,6 +71,11 @@ def test_spelling_does_not_change_the_features(seed):
 def test_ambiguous_or_unreadable_column_is_refused(trained, name, cells, cause):
     with raises(DataError, code="unreadable_column", value=name, mentions=[cause]):
         encoder(**trained).transform(ROWS.assign(**{name: cells})[:20])
+
+
+def test_a_files_clear_decimal_mark_settles_its_other_numbers():
+    spelled = encoder().transform(ROWS.assign(cost=["1.250", "70,5"] * 30))
+    np.testing.assert_array_equal(spelled, encoder().transform(ROWS.assign(cost=[1250, 70.5] * 30)))
 
 
 def test_few_mistakes_and_imputed_integers_are_not_refused():

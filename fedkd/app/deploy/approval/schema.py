@@ -140,7 +140,7 @@ def validate_rows(
         repair=repair or uses_dp,
         is_test=is_test,
         row_numbers=row_numbers,
-        infer_dates=not uses_dp,
+        infer_notation=not uses_dp,
     )
     return rows, summarize_repeats(notices)
 
