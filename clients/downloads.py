@@ -2,6 +2,8 @@
 
 Only the first valid value is kept, and sending it again succeeds. Any other value is refused, or
 the server could probe the private data with more inputs than the job allows.
+
+In a simulation, the chunks of a large value are empty, and the client links the server's files.
 """
 
 import hashlib
@@ -13,7 +15,10 @@ from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import read_json_or_none, write_json
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.protocol.fields import Fields
+from fedkd.federation.protocol.input_encoding import offered_path
 from fedkd.federation.protocol.messages import Metrics
+
+from .client import Client
 
 
 @dataclass(frozen=True)
@@ -34,15 +39,23 @@ class Download:
         return self.folder / f"{self.name}.json"
 
     def receive(
-        self, fields: Fields, max_bytes: int, accept: Callable[[bytes], Mapping[str, object]]
+        self,
+        client: Client,
+        fields: Fields,
+        max_bytes: int,
+        *,
+        accept: Callable[[bytes], Mapping[str, object]],
+        link: Callable[[Path], Mapping[str, object]],
     ) -> Metrics:
         """Store a chunk, and return the number of bytes received.
 
         Args:
+            client: The receiver.
             fields: The chunk (``block``), its byte offset (``start``), and the ``size`` and
                 ``sha256`` of the whole value.
             max_bytes: The largest size that the approved job allows.
             accept: Validates and saves the complete value. Its result is added to the record.
+            link: Does the same with the path that a simulated server offers, on the driver's node.
 
         Raises:
             PolicyError: If another value was already accepted.
@@ -53,11 +66,16 @@ class Download:
         start = int(fields["start"])
         chunk = fields["block"]
         assert isinstance(chunk, bytes), "ensured by `CheckedFields`"
+        is_linked = not (chunk or client.config.deployed)
         existing = read_json_or_none(self.record)
         if existing is None:
             if not 0 < size <= max_bytes:
                 raise ReleaseError(f"$key must be 1 to {max_bytes} bytes.", key="size", value=size)
-            if start == 0 and len(chunk) == size:
+            if is_linked:
+                if fields["stop"] == size:
+                    source = offered_path(client.folder.parent.parent, sha256)
+                    write_json(self.record, {"sha256": sha256, **link(source)})
+            elif start == 0 and len(chunk) == size:
                 self._complete(chunk, sha256, accept)
             else:
                 self._write_chunk(chunk, start, size)
@@ -66,7 +84,7 @@ class Download:
         elif existing["sha256"] != sha256:
             message = "This client accepts only one $key per seed, configuration and round."
             raise PolicyError(message, key=self.name)
-        return {"bytes": start + len(chunk)}
+        return {"bytes": int(fields["stop"]) if is_linked else start + len(chunk)}
 
     @property
     def _part(self) -> Path:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from fedkd._utils.files import atomic_open, read_json_or_none, write_json
 from fedkd._utils.remote_files import fetch
+from fedkd._utils.shared_weights import link_or_copy
 from fedkd.algorithms import client_admission
 from fedkd.errors import PolicyError, ReleaseError
 from fedkd.federation.client_view import ReceivedStudent
@@ -56,15 +57,23 @@ def receive_input(client: Client, fields: Fields) -> Metrics:
     if slot.is_student:
         return _receive_student(client, fields, download.folder)
 
-    def store(data: bytes) -> dict[str, object]:
+    def check(data: bytes) -> None:
         arrays = slot.decode(data)
         if slot.check:
             slot.check(arrays)
+
+    def store(data: bytes) -> dict[str, object]:
+        check(data)
         with atomic_open(download.folder / _ARRAYS_FILE) as file:
             file.write(data)
         return {}
 
-    return download.receive(fields, slot.num_bytes, store)
+    def link(source: Path) -> dict[str, object]:
+        check(source.read_bytes())
+        link_or_copy(source.resolve(), download.folder / _ARRAYS_FILE)
+        return {}
+
+    return download.receive(client, fields, slot.num_bytes, accept=store, link=link)
 
 
 def input_hash(client: Client, slot: Input) -> str:

@@ -18,7 +18,8 @@ import numpy as np
 from fedkd._utils.arrays import Float64Array
 from fedkd._utils.disk import is_disk_error
 from fedkd._utils.files import CHECKSUM_FILE, list_files
-from fedkd._utils.shared_weights import link_or_copy
+from fedkd._utils.remote_files import call_on_driver, fetch
+from fedkd._utils.shared_weights import link_directory, link_or_copy
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, ReleaseError
@@ -28,6 +29,7 @@ from fedkd.federation.protocol.messages import Metrics
 from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
 from fedkd.models.combined import add_encoder_head
 from fedkd.models.determinism import flush_denormals, single_thread
+from fedkd.models.hardware import is_out_of_memory
 from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
 from fedkd.models.rowwise import RowwiseLinear
 from fedkd.models.safe_load import (
@@ -36,8 +38,9 @@ from fedkd.models.safe_load import (
     load_untrusted_weights,
     merge_adapter,
 )
-from fedkd.models.serialization import README_FILE, WEIGHTS_FILE
+from fedkd.models.serialization import README_FILE
 from fedkd.models.training import trainer
+from fedkd.students.pruning import PREDICTIONS_FILE
 
 from .client import Client
 from .downloads import Download
@@ -93,7 +96,13 @@ def receive_student(
         with flush_denormals() if client.policy.protected_unit else nullcontext():
             return evaluate()
 
-    return Download(folder, STUDENT_DIR).receive(fields, max_student_bytes(model), accept)
+    def link(source: Path) -> Mapping[str, object]:
+        call_on_driver(link_directory, source, folder / STUDENT_DIR, [PREDICTIONS_FILE])
+        fetch(folder / STUDENT_DIR, again=True)
+        return evaluate()
+
+    download = Download(folder, STUDENT_DIR)
+    return download.receive(client, fields, max_student_bytes(model), accept=accept, link=link)
 
 
 def max_student_bytes(model: TrainableModel) -> int:
@@ -134,25 +143,13 @@ def _build_student(
                 else:
                     (staging / README_FILE).unlink(missing_ok=True)
             check_architecture(staging, structure)
-            load_untrusted_weights(
-                staging,
-                data,
-                model.vocab_weight_names,
-                client.cache_dir,
-                originals=_server_weights(client),
-            )
+            load_untrusted_weights(staging, data, model.vocab_weight_names, client.cache_dir)
             if is_final:
                 merge_adapter(staging, model)
         shutil.rmtree(folder / STUDENT_DIR, ignore_errors=True)
         staging.rename(folder / STUDENT_DIR)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
-
-
-def _server_weights(client: Client) -> list[Path]:
-    """List the weight files of a simulated server's students, which its clients need not copy."""
-    students = () if client.config.deployed else ("students", "rounds/*/students")
-    return [f for s in students for f in client.folder.parent.parent.glob(f"{s}/**/{WEIGHTS_FILE}")]
 
 
 def _build_untrained(client: Client, model: TrainableModel, *, is_final: bool) -> Classifier:
@@ -196,7 +193,8 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
     """Evaluate the student and the round 0 teacher on the local test set.
 
     Errors are only logged locally, and non-finite predictions are replaced by uniform ones, because
-    a visible failure could reveal the presence of a specific sample. A full disk is raised.
+    a visible failure could reveal the presence of a specific sample. A full disk is raised, and
+    so is a simulation's lack of memory.
     """
     metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
@@ -215,7 +213,8 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
                 local_only = ClassifierClient(replace(client, round=0))
                 metrics["local_only"] = local_only.evaluate_round_teacher()
     except Exception as error:
-        if is_disk_error(error):  # Otherwise the client would report an empty test set for good.
+        # Otherwise the client would report an empty test set for good.
+        if is_disk_error(error) or (is_out_of_memory(error) and not client.config.deployed):
             raise
         log_error(client, error)
     return metrics

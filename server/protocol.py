@@ -7,16 +7,19 @@ other functions split large values and releases into *chunks* that fit in one me
 
 import math
 import statistics
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from pathlib import Path
 
 from flwr.app import RecordDict
 
+from fedkd._utils import shared_weights
 from fedkd._utils.files import read_json_or_none
 from fedkd._utils.logs import is_plain_text
 from fedkd.errors import Notice, ReleaseError
 from fedkd.federation.protocol.fields import Fields, Scalar
-from fedkd.federation.protocol.input_encoding import chunk_bytes, iter_chunks
+from fedkd.federation.protocol.input_encoding import chunk_bytes, iter_chunks, offered_path
 from fedkd.federation.protocol.messages import parse_description, parse_metrics
 from fedkd.federation.protocol.release import check_field
 from fedkd.federation.releases.replies import MAX_SAMPLES
@@ -112,14 +115,18 @@ def cap_sample_counts(folder: RunDirectory, sample_counts: Mapping[str, int]) ->
     return capped
 
 
-def send_values(
+def send_values(  # noqa: PLR0917
     dispatcher: RequestDispatcher,
     requests: Sequence[Request],
     values: Mapping[str, bytes],
     title: str,
     first_fields: Fields,
+    source: Path | None = None,
 ) -> list[str]:
     """Send each client its bytes in chunks, and return the clients that received all of them.
+
+    In a simulation, clients link a large ``source`` instead. The requests, their checks, the ledger
+    and the counted bytes are the same, but the chunks arrive empty.
 
     Args:
         dispatcher: Sends the requests.
@@ -127,29 +134,51 @@ def send_values(
         values: The value of each client, by name.
         title: Progress label.
         first_fields: Further fields of the first request.
+        source: The file of the value, or the directory of the student, if all clients get the same.
     """
     size = chunk_bytes(len(requests))
     streams = {data: iter_chunks(data, size) for data in values.values()}  # Equal values share one.
+    length = max(map(len, streams), default=0)
+    is_large = length >= shared_weights.MIN_SHARED_BYTES
+    if not is_large or dispatcher.folder.deployment.is_file():
+        source = None
 
     def accept(request: Request, content: RecordDict) -> None:
         check_field("bytes", parse_metrics(content).get("bytes"), request.fields["stop"])
 
     failed: set[str] = set()
-    for start in range(0, max(map(len, streams), default=0), size):
-        chunks = {data: next(stream) for data, stream in streams.items() if start < len(data)}
-        extra = {} if start else first_fields
-        pending = [
-            replace(
-                request,
-                request_id=f"{request.request_id}/{start}",
-                fields={**request.fields, **chunks[values[request.client]], **extra},
-            )
-            for request in requests
-            if request.client not in failed and values[request.client] in chunks
-        ]
-        received = dispatcher.send(pending, accept, title)
-        failed |= {request.client for request in pending}.difference(received)
+    with ExitStack() as undo:
+        for start in range(0, length, size):
+            chunks = {data: next(stream) for data, stream in streams.items() if start < len(data)}
+            if source is not None and not start:
+                (first,) = chunks.values()
+                undo.enter_context(_offer(source, dispatcher.folder.root, str(first["sha256"])))
+            extra = {} if start else first_fields
+            pending = [
+                replace(
+                    request,
+                    request_id=f"{request.request_id}/{start}",
+                    fields={**request.fields, **chunks[values[request.client]], **extra},
+                    is_linked=source is not None,
+                )
+                for request in requests
+                if request.client not in failed and values[request.client] in chunks
+            ]
+            received = dispatcher.send(pending, accept, title)
+            failed |= {request.client for request in pending}.difference(received)
     return sorted(values.keys() - failed)
+
+
+@contextmanager
+def _offer(source: Path, root: Path, sha256: str) -> Iterator[None]:
+    """Let the simulated clients of the run in ``root`` find a value by its hash during a block."""
+    link = offered_path(root, sha256)
+    link.unlink(missing_ok=True)  # A killed run may have left it.
+    link.symlink_to(source.resolve())
+    try:
+        yield
+    finally:
+        link.unlink(missing_ok=True)
 
 
 def collect_chunks(

@@ -94,6 +94,8 @@ class Request:
         fields: Request parameters.
         max_reply_bytes: Size limit of the reply, both as sent and after decompression.
         step: The step that it asks for, whose declaration the reply must match.
+        is_linked: Whether a simulated client links the value of which ``block`` is a chunk. That
+            field is then counted as traffic, but arrives empty.
     """
 
     client: str
@@ -102,6 +104,7 @@ class Request:
     fields: dict[str, Scalar] = field(default_factory=dict)
     max_reply_bytes: int = 65_536
     step: Step | None = None
+    is_linked: bool = False
 
     @property
     def spec(self) -> RequestSpec:
@@ -469,6 +472,8 @@ class RequestDispatcher:
             fields["ledger_number"], fields["ledger_hash"] = last
         content = compress_request(request_content(fields | request.fields))
         self._log_traffic(request, "down", content_bytes(content))
+        if request.is_linked:
+            content = compress_request(request_content(fields | request.fields | {"block": b""}))
         ttl = max(DEFAULT_TTL, self.timeout)  # Flower would drop a request that is still awaited.
         return Message(content, self.nodes[request.client], request.message_type, ttl=ttl)
 

@@ -22,6 +22,7 @@ from fedkd._utils.locks import file_lock
 CHUNK_BYTES = 64 * 2**20
 _MAX_INLINE_BYTES = 100_000  # Smaller files are not worth an object of their own.
 _LONG_POLL_SECONDS = 10.0
+_SEALED_DIR = "sealed"  # beside a node's mirrors, with one copy of each sealed file
 Version = tuple[int, int]  # modification time in nanoseconds, and size
 Changes = dict[str, tuple[os.stat_result, list[Any] | Path] | None]  # chunks, link or deletion
 
@@ -45,6 +46,18 @@ def list_versions(
                 stat = file.stat(follow_symlinks=not is_link)
                 versions[str(file.relative_to(root))] = stat.st_mtime_ns, stat.st_size
     return versions
+
+
+def identify_sealed(root: Path, skip: Collection[str]) -> dict[str, str]:
+    """Identify the large read-only files at or below ``root``. Hard links get the same ID."""
+    found = {}
+    for name, (modified, size) in list_versions(root, skip).items():
+        if size >= _MAX_INLINE_BYTES:
+            with suppress(FileNotFoundError):
+                stat = (root / name).stat()
+                if not stat.st_mode & 0o200:
+                    found[name] = f"{stat.st_dev}-{stat.st_ino}-{modified}-{size}"
+    return found
 
 
 def _is_internal_link(path: Path, root: Path) -> bool:
@@ -174,6 +187,7 @@ class Mirror:
     Attributes:
         root: Scratch directory. Up-to-date files from earlier tasks are not transferred again.
             Read-only files are hard links into its sibling ``shared``, so a node gets them once.
+            So it does a sealed file, such as a student's weights, under however many names.
         service: Handle of the :class:`DriverService`.
         working_dir: The driver's working directory.
         home: The driver's home directory.
@@ -206,10 +220,10 @@ class Mirror:
         originals = (self.to_driver(x) if isinstance(x, Path) else x for x in (path, *arguments))
         return wait_for(self.service.call.remote(function, *originals))
 
-    def fetch(self, path: Path, *, read_only: bool = False) -> Path:
-        """Update the copy of ``path``, once per task, and return its location."""
+    def fetch(self, path: Path, *, read_only: bool = False, again: bool = False) -> Path:
+        """Update the copy of ``path``, once per task unless ``again``, and return its location."""
         local = self.to_local(path)
-        if self._is_fetched(local):
+        if self._is_fetched(local) and not again:
             return local
         skip = []
         if read_only:
@@ -217,6 +231,7 @@ class Mirror:
         else:
             # The task may have changed the parts that it has fetched before.
             skip = _names_below(local, self.on_demand | self._fetched)
+            self._link_sealed(local, skip)
             apply_changes(local, self.call(read_changes, local, list_versions(local, skip), skip))
             _unlink_from_shared(local, _names_below(local, self.on_demand))
         self._synced |= {local / name: v for name, v in list_versions(local, skip).items()}
@@ -230,6 +245,20 @@ class Mirror:
             if path in self.on_demand:
                 break
         return False
+
+    def _link_sealed(self, local: Path, skip: Collection[str]) -> None:
+        """Link the sealed files below a path to the node's copies, and fetch those it lacks."""
+        pool = self.root.with_name(_SEALED_DIR)
+        for name, identity in self.call(identify_sealed, local, skip).items():
+            kept = pool / identity
+            file = local / name
+            with file_lock(pool.with_suffix(".lock")), suppress(FileNotFoundError):
+                if not kept.exists():
+                    apply_changes(kept, self.call(read_changes, file, {}))
+                    kept.chmod(kept.stat().st_mode & 0o444)
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.unlink(missing_ok=True)
+                file.hardlink_to(kept)
 
     def _link_shared(self, local: Path) -> None:
         """Update the node's shared copy of a path, and link its files to ``local``."""
@@ -273,6 +302,11 @@ class Mirror:
                     clear_directory(folder, keep=keep)
                     # Running tasks have their own links to the shared files that they read.
                     clear_directory(shared_root / folder.relative_to(self.root), keep=keep)
+        pool = self.root.with_name(_SEALED_DIR)
+        with file_lock(pool.with_suffix(".lock")):
+            for file in pool.glob("*"):
+                if file.stat().st_nlink == 1:
+                    file.unlink()
 
 
 def _names_below(root: Path, paths: Collection[Path]) -> list[str]:
@@ -280,10 +314,10 @@ def _names_below(root: Path, paths: Collection[Path]) -> list[str]:
 
 
 def _unlink_from_shared(root: Path, skip: Collection[str]) -> None:
-    """Replace hard links with copies, so that writing in place does not affect other tasks."""
+    """Replace writable hard links with copies, so that writing does not affect other tasks."""
     for name in list_versions(root, skip):
         file = root / name
-        if not file.is_symlink() and file.stat().st_nlink > 1:
+        if not file.is_symlink() and file.stat().st_nlink > 1 and file.stat().st_mode & 0o200:
             copy = file.with_name(f".{uuid.uuid4().hex}.partial")
             shutil.copy2(file, copy)
             copy.replace(file)
@@ -292,13 +326,14 @@ def _unlink_from_shared(root: Path, skip: Collection[str]) -> None:
 MIRROR: ContextVar[Mirror | None] = ContextVar("mirror", default=None)
 
 
-def fetch(path: str | Path, *, read_only: bool = False) -> Path:
+def fetch(path: str | Path, *, read_only: bool = False, again: bool = False) -> Path:
     """Return an up-to-date local copy of a file or directory of the driver, which may not exist.
 
-    The tasks of a node share ``read_only`` files, which they must not modify in place.
+    The tasks of a node share ``read_only`` files, which they must not modify in place. A task
+    fetches a path only once, unless it asks ``again`` after it has changed the driver's original.
     """
     mirror = MIRROR.get()
-    return mirror.fetch(Path(path), read_only=read_only) if mirror else Path(path)
+    return mirror.fetch(Path(path), read_only=read_only, again=again) if mirror else Path(path)
 
 
 def fetch_on_demand(folder: Path) -> None:

@@ -16,8 +16,8 @@ import safetensors.torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none
-from fedkd._utils.shared_weights import is_shareable, link_or_copy, seal
+from fedkd._utils.file_hashes import hash_file
+from fedkd._utils.files import read_json_or_none
 from fedkd.errors import ModelError, ReleaseError
 from fedkd.models import saved_classifier
 from fedkd.models.base import TrainableModel
@@ -79,6 +79,8 @@ def pack_weights(folder: Path) -> bytes:
 
 def weights_hash(folder: Path) -> str:
     """Return the SHA-256 of :func:`pack_weights`, by which requests name a student."""
+    if _weight_prefixes(folder) == [""]:
+        return hash_file(folder / WEIGHTS_FILE)
     return hashlib.sha256(pack_weights(folder)).hexdigest()
 
 
@@ -87,8 +89,6 @@ def load_untrusted_weights(
     data: bytes,
     vocab_weight_names: Sequence[str],
     cache_dir: Path | None = None,
-    *,
-    originals: Sequence[Path] = (),
 ) -> None:
     """Validate received weights and write them into a locally saved classifier.
 
@@ -97,8 +97,6 @@ def load_untrusted_weights(
         data: The peer's result of :func:`pack_weights`.
         vocab_weight_names: Tensors whose first dimension may differ from the local one.
         cache_dir: Directory for the features of frozen encoders, which then need not be loaded.
-        originals: Weight files on this machine. One that has the received values is linked, instead
-            of writing them again.
 
     Raises:
         ReleaseError: If the data are malformed, or a name, dtype, shape or value is invalid.
@@ -113,7 +111,7 @@ def load_untrusted_weights(
         ) from error
     _check_weights(weights, _flatten(local), vocab_weight_names)
     for prefix, names in local.items():  # No path comes from the peer.
-        _store_weights(folder / prefix, {name: weights[prefix + name] for name in names}, originals)
+        _store_weights(folder / prefix, {name: weights[prefix + name] for name in names})
     if read_metadata(folder).kind == "transformer":
         return  # It loads with any values of these shapes, unlike a model with a vocabulary.
     try:
@@ -125,18 +123,10 @@ def load_untrusted_weights(
         ) from error
 
 
-def _store_weights(folder: Path, weights: Mapping[str, Tensor], originals: Sequence[Path]) -> None:
-    """Replace a directory's weights, by a link if one of the files ``originals`` is the same."""
+def _store_weights(folder: Path, weights: Mapping[str, Tensor]) -> None:
+    """Replace a directory's weights."""
     # The peer's header is never kept. With Transformers' own, the file equals an honest peer's.
     header = {key: text for key, text in read_weights_header(folder).items() if key == "format"}
-    for file in filter(is_shareable, originals):
-        other = read_weights(file.parent)
-        is_alike = other.keys() == weights.keys() and read_weights_header(file.parent) == header
-        if is_alike and all(other[name].equal(weight) for name, weight in weights.items()):
-            if not file.with_name(CHECKSUM_FILE).is_file():
-                seal(file)
-            link_or_copy(file, folder / WEIGHTS_FILE)
-            return
     write_weights(folder, weights, header or None)
 
 

@@ -171,4 +171,5 @@ def _send_student(
     }
     requests = [Request(client, SEND, f"send-student/{client}", fields) for client in clients]
     values = dict.fromkeys(clients, pack_weights(student))
-    return send_values(dispatcher, requests, values, "sending the student to clients", first_fields)
+    title = "sending the student to clients"
+    return send_values(dispatcher, requests, values, title, first_fields, student)

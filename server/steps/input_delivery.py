@@ -205,7 +205,9 @@ class Outbox:
             requests.append(
                 Request(client, SEND, f"send/{name}-{index}/{client}", fields | description)
             )
-        return send_values(dispatcher, requests, values, f"sending the {name} to clients", extra)
+        source = None if slot.per_client else self._find(slot)[0]
+        title = f"sending the {name} to clients"
+        return send_values(dispatcher, requests, values, title, extra, source)
 
     def eligible(self, sizes: Mapping[str, int]) -> dict[str, int]:
         """Return the sizes of the clients that may take a step.

@@ -19,6 +19,7 @@ from fedkd.federation._flower.process_state import Run, set_identity, set_messag
 from fedkd.federation._flower.serde import decode_content, encode_content
 from fedkd.federation.protocol.messages import REQUEST, ROUND
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.federation.statistic_steps import FINAL_STUDENT
 from fedkd.federation.tasks import Task, run_tasks
 
 MessageHook = Callable[[str, Message, bytes], None]
@@ -27,7 +28,6 @@ _RUN_ID = 1
 _SERVER_NODE = 1
 _FIRST_NODE = 10
 _CLIENT_EXCEPTION = 2
-# These requests use no model, so sending them to a worker would cost more than handling them.
 _LIGHT_REQUESTS = ("query.describe", "query.secagg_keys")
 
 
@@ -134,8 +134,7 @@ class InlineGrid(Grid):
 
     def _deliver(self, messages: list[Message], timeout: float) -> Iterator[Message]:
         """Yield the replies that arrive in time, in order."""
-        light = all(message.metadata.message_type in _LIGHT_REQUESTS for message in messages)
-        options = None if light else self._task_options
+        options = None if all(map(_is_light, messages)) else self._task_options
 
         def tasks() -> Iterator[Task[Message | None]]:
             for message in map(copy.copy, messages):  # Each client's copy is freed after its task.
@@ -161,6 +160,14 @@ class InlineGrid(Grid):
         if self._on_message is not None:
             self._on_message(direction, message, data)
         return decode_content(data)
+
+
+def _is_light(message: Message) -> bool:
+    """Tell whether a request uses no model, so that a worker would cost more than handling it."""
+    fields: Mapping[str, object] = message.content.config_records.get(REQUEST, {})
+    if fields.get("block") == b"":  # of a linked input. The final student is evaluated on arrival.
+        return fields.get("input") != FINAL_STUDENT.name or fields["stop"] != fields["size"]
+    return message.metadata.message_type in _LIGHT_REQUESTS
 
 
 def _request_seed(message: Message, context: Context) -> int:

@@ -4,6 +4,7 @@ import hashlib
 import math
 from collections.abc import Iterator, Mapping
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -89,6 +90,11 @@ def unpack_shapes(
 def chunk_bytes(num_clients: int) -> int:
     """Return the size of the chunks in which a value goes to this many clients."""
     return min(MAX_CHUNK_BYTES, MAX_BYTES_IN_FLIGHT // max(num_clients, 1))
+
+
+def offered_path(root: Path, sha256: str) -> Path:
+    """Return where the simulated clients of the run in ``root`` find a value that they link."""
+    return root / f".{sha256}.offered"
 
 
 def iter_chunks(data: bytes, size: int) -> Iterator[dict[str, Scalar]]:

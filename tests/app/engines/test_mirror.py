@@ -5,6 +5,7 @@ import shutil
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -13,7 +14,12 @@ import fedkd
 from fedkd._utils import plugins, remote_files
 from fedkd._utils.files import write_text
 from fedkd._utils.remote_files import MIRROR, fetch, publish
-from fedkd._utils.shared_weights import MIN_SHARED_BYTES, check_shared_weights, discard_contents
+from fedkd._utils.shared_weights import (
+    MIN_SHARED_BYTES,
+    check_shared_weights,
+    discard_contents,
+    link_directory,
+)
 from fedkd.app.engines.ray_worker import serialize_task
 from fedkd.cache.keys import digest
 from fedkd.cache.stages import StageCache
@@ -177,6 +183,28 @@ def test_large_files_from_other_nodes_are_stored_once_on_the_driver(
     assert not (tmp_path / "a" / file).read_text()
     assert kept.read_text() == weights
     check_shared_weights(tmp_path)
+
+
+def test_student_that_all_clients_link_travels_to_a_node_once(worker, tmp_path, monkeypatch):
+    monkeypatch.setattr("ray.put", put := Mock(side_effect=lambda data: data))
+    weights = "w" * MIN_SHARED_BYTES
+    write_text(tmp_path / "student" / "model.safetensors", weights)
+    link_directory(tmp_path / "student", tmp_path / "a" / "student", [])
+    for name, slot in ("a0", "b1", "a1"):
+        with worker(f"node/{slot}"):
+            client = fetch(tmp_path / name)
+            if name == "b":  # This one receives it in its task.
+                source = fetch(tmp_path / "none").with_name("student")
+                remote_files.call_on_driver(link_directory, source, client / "student", [])
+                fetch(client / "student", again=True)
+            assert (client / "student" / "model.safetensors").read_text() == weights
+            publish(client)
+    assert put.call_count == 1
+    for name, slot in ("a0", "b1", "a1"):
+        shutil.rmtree(tmp_path / name / "student", ignore_errors=True)
+        with worker(f"node/{slot}"):
+            fetch(tmp_path / name)
+    assert not list(tmp_path.glob("node/sealed/*"))
 
 
 def test_stored_images_travel_by_path_unless_their_file_was_replaced(worker, tmp_path):
