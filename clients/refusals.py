@@ -31,6 +31,7 @@ from fedkd.federation.client_config import REFUSALS_FILE
 from fedkd.federation.protocol.messages import DISCLOSED_ERRORS, ROUND, Failure, parse_request
 from fedkd.federation.protocol.request_fields import CheckedFields
 from fedkd.federation.requests import STEP
+from fedkd.models.hardware import note_out_of_memory
 
 from .client import Client
 
@@ -112,6 +113,7 @@ def refusal_message(
     deployed = has_data_dir or (client is not None and client.config.deployed)
     if not deployed:
         raise_if_disk_full(error)
+        note_out_of_memory(error)
     # Disclose a full disk, so that the server waits. It does not count toward pausing the client.
     if deployed and is_disk_error(error):
         logger.warning("A request failed because the disk is full: %r", error)

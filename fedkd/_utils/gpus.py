@@ -79,6 +79,25 @@ def gpu_names() -> tuple[str, ...]:
     return tuple(map(torch.cuda.get_device_name, range(count)))
 
 
+def free_gpu_memory() -> int:
+    """Return the first GPU's free bytes, up to the size of the smallest, or 0 without one."""
+    import torch  # noqa: PLC0415  # slow to import
+
+    with suppress(RuntimeError, AssertionError):  # The latter is that of a build without CUDA.
+        if cuda_works():
+            # Asking for another GPU's free memory would start CUDA on it.
+            gpus = map(torch.cuda.get_device_properties, range(torch.cuda.device_count()))
+            return int(min(torch.cuda.mem_get_info()[0], *(gpu.total_memory for gpu in gpus)))
+    return 0
+
+
+def is_gpu_occupied() -> bool:
+    """Return whether this process has a GPU on which CUDA does not start, as if that is full."""
+    import torch  # noqa: PLC0415  # slow to import
+
+    return torch.cuda.is_available() and not cuda_works()
+
+
 def select_gpu(index: int) -> dict[str, str]:
     """Return the variable with which a new process sees only the GPU that is ``cuda:index`` here.
 

@@ -64,6 +64,32 @@ def test_actors_placed_on_one_dead_node_fail_no_call(starts):
     assert all(call.result.result().is_healthy for call in calls)
 
 
+def test_call_that_lacks_memory_is_repeated_with_twice_the_gpu(starts, monkeypatch):
+    def actor(num_gpus, **_):
+        def done(value):
+            future = Future()
+            future.set_result(value)
+            return future
+
+        def execute(*_):
+            fractions.append(num_gpus)
+            return done(SimpleNamespace(is_healthy=num_gpus == 1))
+
+        node = SimpleNamespace(remote=lambda: done("alive"))
+        worker = SimpleNamespace(node=node, execute=SimpleNamespace(remote=execute))
+        return SimpleNamespace(remote=lambda: worker)
+
+    fractions = []
+    monkeypatch.setattr(ray_gpus, "_ACTOR", SimpleNamespace(options=actor))
+    pool = GpuPool()
+    for _ in range(2):
+        pool.submit(call := Call(Reservation(1, 1 / 16, 0), ()))
+        for _ in range(12):
+            pool.update()
+        assert call.result.result().is_healthy
+    assert fractions == [1 / 16, 1 / 8, 1 / 4, 1 / 2, 1, 1]
+
+
 def test_starts_that_always_fail_end_the_first_call(starts):
     pool, (first, *_) = waiting_calls()
     for _ in range(MAX_RETRIES + 1):

@@ -13,8 +13,9 @@ from pathlib import Path
 
 from fedkd._utils.resource_limits import granted_cores, thread_limit
 from fedkd.app.api.fit_request import FitRequest
+from fedkd.app.engines.gpu_sharing import slow_imports
 from fedkd.app.engines.local_cores import plan_lanes, requested_jobs
-from fedkd.app.engines.machine import detect_resources
+from fedkd.app.engines.machine import detect_resources, has_gpu_driver
 from fedkd.app.engines.workers import fork_server
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.federation.run_directory import RunDirectory
@@ -36,13 +37,19 @@ def start_workers_for(scenario: AnyScenario) -> None:
     if "torch" in sys.modules or scenario.run.backend != "inline":
         return
     is_done = all(RunDirectory(scenario.folder(seed)).done for seed in scenario.seeds)
-    if not is_done and plan_lanes(scenario, detect_resources()).count > 1:
+    if is_done:
+        return
+    # Only PyTorch can tell whether the GPU works, and how many models fit on it.
+    modules = slow_imports(scenario) if has_gpu_driver() and scenario.run.device != "cpu" else ()
+    if modules and requested_jobs(scenario.run.n_jobs) != 1:
+        _start(modules)
+    elif plan_lanes(scenario, detect_resources()).count > 1:
         _start()
 
 
-def _start() -> None:
+def _start(preload: tuple[str, ...] = ()) -> None:
     with suppress(OSError):  # The run tries again, and says why it has no workers.
-        fork_server()
+        fork_server(preload)
 
 
 def _is_plain(request: FitRequest) -> bool:

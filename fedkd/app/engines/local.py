@@ -4,14 +4,16 @@ Each core has one *lane*, a pool with a single worker. A client stays with its l
 keeps its caches. Work that is needed only later, such as a baseline, runs in a further pool of low
 priority, so the operating system gives it the time in which the server works alone.
 
-If the models compute on GPUs, each GPU has one lane instead, whose worker sees only that GPU. There
-is then no further pool, since a GPU's memory knows no priorities.
+If the models compute on GPUs, each lane's worker sees one of them, which it may share with others.
+There is then no further pool, since a GPU's memory knows no priorities. A task that runs out of
+memory is repeated with half as many workers per GPU, and in the end by the driver alone.
 
 Whatever cannot be sent to a worker runs in the driver, and so does everything until the fork server
 has finished its imports. Tasks are seeded, so their results are the same wherever they run.
 """
 
 import logging
+import math
 import pickle
 import time
 from collections import Counter, deque
@@ -26,6 +28,7 @@ from typing import Any
 
 from fedkd._utils.compute_settings import NUM_WORKERS
 from fedkd._utils.gpus import release_gpu, select_gpu
+from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.host_process import own_process
 from fedkd._utils.locks import POLL_SECONDS
 from fedkd._utils.plugins import plugin_hash
@@ -44,6 +47,9 @@ from fedkd.app.engines.workers import (
 )
 from fedkd.errors import EngineError
 from fedkd.federation.tasks import ENGINE, Task, TaskSource, use_engine
+from fedkd.models.hardware import is_out_of_memory
+
+logger = logging.getLogger(__name__)
 
 TASKS_PER_LANE = 8  # that wait or run at a time, since each one's reply is held in memory
 RUNS_PER_LANE = 2  # that overlap, so that one can use a core while another's server works
@@ -57,6 +63,7 @@ _WAIT_SECONDS = 1.0
 class _Sent:
     task: Task[Any]
     call: WorkerCall
+    num_lanes: int  # that were open at the time
 
 
 @dataclass
@@ -71,6 +78,7 @@ class Pools:
         clients: The position of each client, in the order of their first tasks.
         pending: The tasks of each lane that were unfinished when it got its last one.
         has_warned: Whether a task has said why it runs in the driver.
+        max_per_gpu: The most workers on a GPU, since its memory has run out.
     """
 
     is_requested: bool
@@ -79,6 +87,20 @@ class Pools:
     clients: dict[Hashable, int] = field(default_factory=dict)
     pending: dict[int, list[Future[bytes]]] = field(default_factory=dict)
     has_warned: bool = False
+    max_per_gpu: int | None = None
+
+    def num_open(self, lanes: Lanes) -> int:
+        """Return how many of the lanes take tasks."""
+        if self.max_per_gpu is None or not lanes.gpus:
+            return lanes.count
+        return min(lanes.count, self.max_per_gpu * len(set(lanes.gpus)))
+
+    def halve(self, lanes: Lanes) -> None:
+        """Halve the workers per GPU. All must be idle, and end, since even that takes memory."""
+        self.max_per_gpu = math.ceil(self.num_open(lanes) / len(set(lanes.gpus))) // 2
+        logger.info("A GPU is short of memory, so it now has %d workers.", self.max_per_gpu)
+        WorkerPool.close_all(self.by_lane.values())
+        self.by_lane.clear()
 
     def is_ready(self, lanes: Lanes) -> bool:
         """Return whether workers can start. Tasks for a GPU are long enough to wait for that."""
@@ -92,10 +114,11 @@ class Pools:
 
     def choose_lane(self, affinity: Hashable, lanes: Lanes) -> int:
         """Return a client's lane, or for None the one with the fewest unfinished tasks."""
+        count = self.num_open(lanes)
         if affinity is not None:
-            return self.clients.setdefault(affinity, len(self.clients)) % lanes.count
+            return self.clients.setdefault(affinity, len(self.clients)) % count
         load = Counter({lane: sum(not f.done() for f in own) for lane, own in self.pending.items()})
-        return min(range(lanes.count), key=load.__getitem__)
+        return min(range(count), key=load.__getitem__)
 
     def submit(self, lane: int, lanes: Lanes, request: WorkerRequest) -> WorkerCall:
         """Send a task to one of the lanes."""
@@ -199,7 +222,7 @@ class LocalEngine(TurnTakingEngine):
 
     @property
     def _can_send(self) -> bool:
-        return self.lanes.count > 1 and self.pools.is_ready(self.lanes)
+        return self.pools.num_open(self.lanes) > 1 and self.pools.is_ready(self.lanes)
 
     def _as_in_worker[Result](self, task: Task[Result]) -> Task[Result]:
         """Return the task for the driver to run, with a worker's share of the cores."""
@@ -227,20 +250,52 @@ class LocalEngine(TurnTakingEngine):
         request = WorkerRequest(
             payload, plugins, self.own_modules, Path.cwd(), level, self.lanes.count, has_gpu
         )
-        return _Sent(task, self.pools.submit(lane, self.lanes, request))
+        call = self.pools.submit(lane, self.lanes, request)
+        return _Sent(task, call, self.pools.num_open(self.lanes))
 
     def _finish[Result](self, started: _Sent | Task[Result]) -> Result:
         """Return a worker's result, or run a task that no worker can."""
         if isinstance(started, Task):
             self.raise_if_stopped()
-            return started.run()
+            return self._run_here(started)
         report = self._await_report(started)
+        task: Task[Result] = started.task
+        if report.lacked_memory:
+            self._make_room(started.num_lanes)
+            lane = self.pools.choose_lane(task.affinity, self.lanes) if self._can_send else None
+            again = None if lane is None else self._send(task, lane)
+            return self._finish(again or self._as_in_worker(task))
         if report.obstacle:
             self.pools.explain(f"a worker cannot run a task: {report.obstacle}")
-            task: Task[Result] = started.task
             return self._finish(self._as_in_worker(task))
         result: Result = report.deliver()
         return result
+
+    def _run_here[Result](self, task: Task[Result]) -> Result:
+        """Run a task in the driver, and again with fewer workers if they leave it no GPU memory."""
+        while self.lanes.gpus and self.pools.by_lane:
+            ACTIVITY.ran_out_of_memory = False
+            try:
+                result = task.run()
+            except Exception as error:
+                if not is_out_of_memory(error):
+                    raise
+            else:
+                if not ACTIVITY.ran_out_of_memory:  # A client turns that error into a reply.
+                    return result
+            self._make_room(self.pools.num_open(self.lanes))
+        return task.run()
+
+    def _make_room(self, num_lanes: int) -> None:
+        """Close half of the lanes once they are idle, unless fewer than ``num_lanes`` are left."""
+        pools = self.pools
+        while pools.num_open(self.lanes) >= num_lanes:
+            busy = [reply for own in pools.pending.values() for reply in own if not reply.done()]
+            if not busy:
+                pools.halve(self.lanes)
+                return
+            with self.waiting():
+                wait(busy, _WAIT_SECONDS)
 
     def _await_report(self, sent: _Sent) -> Report:
         """Wait for a call to end, and say now and then that it is still running."""
@@ -253,6 +308,8 @@ class LocalEngine(TurnTakingEngine):
         try:
             report: Report = pickle.loads(sent.call.reply.result())
         except WorkerDiedError:
+            if len(set(self.lanes.gpus[: sent.num_lanes])) < sent.num_lanes and self.lanes.gpus:
+                return Report(lacked_memory=True)  # Each worker has its models in the host's too.
             raise EngineError(
                 f"The worker for {sent.task.name} died twice, probably from a lack of memory.",
                 key="run.n_jobs",
@@ -328,7 +385,7 @@ def open_local(
     )
     with own_process():
         try:
-            pools.server = fork_server()
+            pools.server = fork_server(lanes.preload)
         except OSError as error:
             pools.explain(f"no worker starts ({error})")
         try:

@@ -3,14 +3,16 @@
 import multiprocessing
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import cycle, islice
 
 import psutil
 
 from fedkd._utils.logs import warn_all
 from fedkd._utils.resource_limits import thread_limit
 from fedkd._utils.session import current_session
-from fedkd.app.engines.machine import MachineResources, has_model, scenario_models, uses_device
+from fedkd.app.engines.gpu_sharing import largest_model_bytes, models_per_gpu, slow_imports
+from fedkd.app.engines.machine import MPS, MachineResources, has_model, scenario_models, uses_device
 from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.own_code import runs_own_code
 from fedkd.errors import Notice, ScenarioError
@@ -30,14 +32,16 @@ class Lanes:
     Attributes:
         count: Their number. With 1, everything runs in the driver.
         gpus: The index of each one's GPU, or nothing if they compute on the CPU.
+        preload: The modules that take long to import, and that each of them needs.
     """
 
     count: int
     gpus: tuple[int, ...] = ()
+    preload: tuple[str, ...] = field(default=(), compare=False)
 
 
 def plan_lanes(scenario: AnyScenario, machine: MachineResources) -> Lanes:
-    """Resolve ``run.n_jobs`` for the backend "inline". No two lanes share a GPU."""
+    """Resolve ``run.n_jobs`` for the backend "inline". Lanes take the GPUs in turn."""
     n_jobs = requested_jobs(scenario.run.n_jobs)
     cores = min(machine.cores, thread_limit() or machine.cores)
     gpus = list(range(len(machine.gpus)))
@@ -53,7 +57,12 @@ def plan_lanes(scenario: AnyScenario, machine: MachineResources) -> Lanes:
         count = max(cores + 1 + n_jobs, 1)
     if gpus and any(model.settings.get("device_map") for model in scenario_models(scenario)):
         return Lanes(1, tuple(range(len(machine.gpus))))  # That model is split over all of them.
-    return Lanes(min(count, len(gpus) or count), tuple(gpus[:count]))
+    if MPS in machine.gpus:
+        count = 1
+    elif gpus and (n_jobs is None or n_jobs < 0):
+        per_gpu = models_per_gpu(largest_model_bytes(scenario), machine.gpu_memory)
+        count = min(count, per_gpu * len(gpus))
+    return Lanes(count, tuple(islice(cycle(gpus), count)), slow_imports(scenario) if gpus else ())
 
 
 def _default_lanes(scenario: AnyScenario, cores: int, machine: MachineResources) -> int:

@@ -21,7 +21,8 @@ from typing import Any, NoReturn
 
 from fedkd._utils.compute_settings import NUM_WORKERS
 from fedkd._utils.disk import raise_if_disk_full
-from fedkd._utils.gpus import cuda_works, release_gpu
+from fedkd._utils.gpus import is_gpu_occupied, release_gpu
+from fedkd._utils.heartbeat import ACTIVITY
 from fedkd._utils.logs import collect_warnings, warn_all
 from fedkd._utils.plugins import load_plugins, plugin_hash
 from fedkd._utils.progress import disable_progress
@@ -30,6 +31,7 @@ from fedkd._utils.session import open_session
 from fedkd._utils.user_code import register, serialize
 from fedkd.app.engines.own_modules import NeedsDriver, OwnModules, load_by_value
 from fedkd.errors import FedkdError, StructuredError
+from fedkd.models.hardware import note_out_of_memory
 
 _SHOWN_WARNINGS: dict[Any, Any] = {}  # lets the user's filters show a warning once per place
 
@@ -45,7 +47,7 @@ class WorkerRequest:
         working_dir: The driver's working directory.
         log_level: The least level of fedkd's log records that the driver shows.
         num_workers: The number of workers that share the machine's cores.
-        has_gpu: Whether this worker has a GPU of its own.
+        has_gpu: Whether this worker computes on a GPU.
     """
 
     payload: bytes
@@ -65,6 +67,7 @@ class Report:
         result: Its return value.
         error: The exception that it raised instead.
         obstacle: Why the worker could not run it, so that the driver must.
+        lacked_memory: Whether it may go better with fewer workers on the GPU.
         notices: fedkd's warnings.
         warnings: The text, category, file and line of other warnings.
         records: Log records.
@@ -73,6 +76,7 @@ class Report:
     result: Any = None
     error: BaseException | None = None
     obstacle: str | None = None
+    lacked_memory: bool = False
     notices: list[str] = field(default_factory=list)
     warnings: list[tuple[str, type[Warning], str, int]] = field(default_factory=list)
     records: list[logging.LogRecord] = field(default_factory=list)
@@ -154,8 +158,9 @@ def _execute(request: WorkerRequest) -> Report:
     for file in load_plugins(request.plugins):
         if plugin_hash(file) != request.plugins[file]:
             raise NeedsDriver(f"the plugin {file} has been edited since Python imported it")
-    if request.has_gpu:
-        cuda_works()  # A task's seed only reaches a CUDA that has started.
+    if request.has_gpu and is_gpu_occupied():  # This starts CUDA, so that a task's seed reaches it.
+        return Report(lacked_memory=True)
+    ACTIVITY.ran_out_of_memory = False
     with disable_progress(), open_session() as session, NUM_WORKERS.set(request.num_workers):
         functions, task = load_by_value(request.payload, request.own_modules)
         for name, function in functions.items():
@@ -171,7 +176,9 @@ def _execute(request: WorkerRequest) -> Report:
             try:
                 report.result = task.run()
             except (Exception, KeyboardInterrupt, SystemExit) as error:
+                note_out_of_memory(error)
                 report.error = _to_portable(error)
+    report.lacked_memory = request.has_gpu and ACTIVITY.ran_out_of_memory
     report.warnings = [(str(w.message), w.category, w.filename, w.lineno) for w in caught]
     report.records = [records.get() for _ in range(records.qsize())]
     return report

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fedkd._utils.compute_settings import default_device, use_runtime
 from fedkd._utils.files import read_json_or_none
-from fedkd._utils.gpus import gpu_names
+from fedkd._utils.gpus import free_gpu_memory, gpu_names
 from fedkd._utils.resource_limits import granted_cores, memory_limit
 from fedkd.app.scenario.config import AnyScenario, TopicScenario
 from fedkd.models import MODELS
@@ -19,11 +19,12 @@ _GPU_DRIVERS = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL
 
 @dataclass(frozen=True)
 class MachineResources:
-    """A machine's number of CPU cores, GPU names and memory in bytes."""
+    """A machine's number of CPU cores, GPU names, and bytes of memory and of free GPU memory."""
 
     cores: int
     gpus: tuple[str, ...]
     memory: float
+    gpu_memory: float = 0
 
     def as_node(self) -> dict[str, float]:
         """Return the amounts under Ray's names."""
@@ -33,13 +34,18 @@ class MachineResources:
 def detect_resources(scenario: AnyScenario | None = None) -> MachineResources:
     """Detect this process's resources. It only looks for GPUs if a scenario can use them."""
     gpus = _find_gpus(scenario) if scenario and _may_have_gpu() else ()
-    return MachineResources(cores=granted_cores(), gpus=gpus, memory=memory_limit())
+    gpu_memory = free_gpu_memory() if gpus else 0
+    return MachineResources(granted_cores(), gpus, memory_limit(), gpu_memory)
 
 
 def _may_have_gpu() -> bool:
     """Rule out a GPU without importing PyTorch, which ``fedkd check`` otherwise does not need."""
-    has_driver = sys.platform == "darwin" or any(Path(file).exists() for file in _GPU_DRIVERS)
-    return has_driver or "torch" in sys.modules
+    return sys.platform == "darwin" or has_gpu_driver() or "torch" in sys.modules
+
+
+def has_gpu_driver() -> bool:
+    """Return whether this machine has the driver of a GPU that workers can use."""
+    return any(Path(file).exists() for file in _GPU_DRIVERS)
 
 
 def _find_gpus(scenario: AnyScenario) -> tuple[str, ...]:
@@ -81,10 +87,11 @@ def uses_device(scenario: AnyScenario) -> bool:
     if isinstance(scenario, TopicScenario):
         is_neural = scenario.plan.algorithm.name != "topic-clusters"
         return is_neural or bool(encoder_names(scenario.topics))
-    return any(map(_uses_device, scenario_models(scenario)))
+    return any(map(model_uses_device, scenario_models(scenario)))
 
 
-def _uses_device(model: ModelSpec) -> bool:
+def model_uses_device(model: ModelSpec) -> bool:
+    """Return whether a model computes on ``run.device``."""
     kind = model.settings.get("model")
     if kind == "callable":  # The function chooses its own device.
         return False

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedkd._utils.file_hashes import hash_directory
 from fedkd.algorithms import job_schedule
+from fedkd.app.engines.gpu_sharing import gpu_fraction
 from fedkd.app.engines.local_cores import plan_lanes
 from fedkd.app.engines.machine import MachineResources, detect_resources
 from fedkd.app.scenario.config import AnyScenario, Scenario, TopicScenario
@@ -62,6 +63,7 @@ def ray_request(
     *,
     has_gpus: bool,
     uses_gpu: bool = True,
+    per_gpu: int = 1,
 ) -> dict[str, Demand]:
     """Return a task's demand for "CPU", "GPU" and "memory", each from the most specific table.
 
@@ -73,9 +75,10 @@ def ray_request(
         model: Type and settings of the model that the task runs.
         has_gpus: Whether the cluster has GPUs, which ``run.device = "auto"`` then uses.
         uses_gpu: Whether the task computes with the model. Otherwise, it gets no GPU either.
+        per_gpu: The number of models that share a GPU, unless a table says otherwise.
     """
     by_default = _wants_gpu(run, has_gpus=has_gpus) and needs_gpu(model)
-    request = _configured(run, role, model, uses_gpu=by_default)
+    request = _configured(run, role, model, num_gpus=by_default * gpu_fraction(per_gpu))
     if not uses_gpu or frozen_encoder(ModelSpec(**model)):
         request["GPU"] = Demand(request["GPU"].key, 0, 0)
     return request
@@ -88,6 +91,7 @@ def embedding_request(
     *,
     has_gpus: bool,
     uses_gpu: bool = True,
+    per_gpu: int = 1,
 ) -> dict[str, Demand]:
     """Return the "GPU" demand of a task's embedding tasks, or {} if it embeds by itself.
 
@@ -99,11 +103,13 @@ def embedding_request(
         model: Type and settings of the model that the task runs.
         has_gpus: Whether the cluster has GPUs.
         uses_gpu: Whether the task computes with the model.
+        per_gpu: The number of models that share a GPU, unless a table says otherwise.
     """
     own = ray_request(run, role, model, has_gpus=has_gpus, uses_gpu=uses_gpu)
     if run.device == "cpu" or own["GPU"].amount:
         return {}
-    demand = _configured(run, role, model, uses_gpu=_wants_gpu(run, has_gpus=has_gpus))["GPU"]
+    default = _wants_gpu(run, has_gpus=has_gpus) * gpu_fraction(per_gpu)
+    demand = _configured(run, role, model, num_gpus=default)["GPU"]
     return {"GPU": demand} if demand.amount else {}
 
 
@@ -112,10 +118,10 @@ def _wants_gpu(run: ExecutionConfig, *, has_gpus: bool) -> bool:
 
 
 def _configured(
-    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, uses_gpu: bool
+    run: ExecutionConfig, role: Role, model: Mapping[str, Any], *, num_gpus: float
 ) -> dict[str, Demand]:
     kind = model.get("model", "bow")
-    defaults = {"CPU": run.threads or 1, "GPU": int(uses_gpu), "memory": 0}
+    defaults = {"CPU": run.threads or 1, "GPU": num_gpus, "memory": 0}
     by_role = run.resources.teacher if role == "teacher" else run.resources.student
     tables = {
         "run.resources": run.resources,
@@ -267,7 +273,7 @@ def plan_placement(scenario: AnyScenario, machine: MachineResources | None = Non
         machine = machine or detect_resources(scenario)
         lanes = plan_lanes(scenario, machine)
         clients = "one client" if lanes.count == 1 else f"{lanes.count} clients"
-        gpus = [machine.gpus[index] for index in lanes.gpus]
+        gpus = [machine.gpus[index] for index in dict.fromkeys(lanes.gpus)]
         return f"{clients} at a time, with {_describe_hardware(machine.cores, gpus)}"
     if "ray" in sys.modules and sys.modules["ray"].is_initialized():
         return "as many models as fit on the connected cluster"

@@ -10,7 +10,7 @@ import pickle
 import time
 import uuid
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -20,13 +20,15 @@ import ray
 from ray import exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from fedkd._utils.gpus import gpu_names
+from fedkd._utils.gpus import free_gpu_memory, gpu_names
 from fedkd._utils.heartbeat import INTERVAL_SECONDS
 from fedkd._utils.host_process import own_process
 from fedkd._utils.json_lines import append_jsonl
 from fedkd._utils.progress import log_status
 from fedkd._utils.remote_files import DriverService
 from fedkd.app.engines import ray_worker
+from fedkd.app.engines.gpu_sharing import largest_model_bytes, models_per_gpu, slow_imports
+from fedkd.app.engines.machine import uses_device
 from fedkd.app.engines.placement import (
     Demand,
     embedding_request,
@@ -38,6 +40,7 @@ from fedkd.app.engines.ray_cluster import connect, has_cuda, live_nodes
 from fedkd.app.engines.ray_embedding import EmbeddingRelay
 from fedkd.app.engines.ray_gpus import MAX_RETRIES, Call, GpuPool, Reservation
 from fedkd.app.engines.turns import TurnTakingEngine
+from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.app.scenario.execution import ExecutionConfig
 from fedkd.cache.keys import code_hash
 from fedkd.cache.stages import CACHE_VARIABLE
@@ -70,6 +73,7 @@ class RayEngine(TurnTakingEngine):
     has_gpus: bool
     pool: GpuPool
     relay: EmbeddingRelay
+    per_gpu: int = 1
     key_holders: dict[Hashable, _Submitted] = field(default_factory=dict)
     used_nodes: set[str] = field(default_factory=set)
     logged_places: set[Hashable] = field(default_factory=set)
@@ -105,6 +109,14 @@ class RayEngine(TurnTakingEngine):
             for item in running:
                 self._cancel(item)
 
+    def start_gpu_workers(self, scenario: AnyScenario) -> None:
+        """Let the clients' GPU workers import their libraries while the driver reads the data."""
+        if isinstance(scenario, Scenario) and (modules := slow_imports(scenario)):
+            model = scenario.plan.teacher.settings
+            reservation = self._reserve(Task(int, (), role="teacher", model=model))
+            if reservation.num_gpus and self.config.device != "cpu":
+                self.pool.prepare(reservation, scenario.clients.count, modules)
+
     def pause(self) -> None:
         """Let the other threads run for a moment, and serve the tasks that wait for the driver."""
         self._wait([])
@@ -138,13 +150,15 @@ class RayEngine(TurnTakingEngine):
     def _request(
         self, task: Task[Any], resolve: Callable[..., dict[str, Demand]] = ray_request
     ) -> dict[str, Demand]:
-        return resolve(
-            self.config, task.role, task.model, has_gpus=self.has_gpus, uses_gpu=task.uses_gpu
-        )
+        options = {"has_gpus": self.has_gpus, "uses_gpu": task.uses_gpu, "per_gpu": self.per_gpu}
+        return resolve(self.config, task.role, task.model, **options)
+
+    def _reserve(self, task: Task[Any]) -> Reservation:
+        cpus, gpus, memory = (demand.amount for demand in self._request(task).values())
+        return Reservation(cpus, gpus, int(memory))
 
     def _start(self, index: int, task: Task[Any]) -> _Submitted:
-        cpus, gpus, memory = (demand.amount for demand in self._request(task).values())
-        reservation = Reservation(cpus, gpus, int(memory))
+        reservation = self._reserve(task)
         if not (task.uses_gpu or self.pool.leaves_room(reservation, live_nodes())):
             # GPU workers hold all cores. Using one is far cheaper than restarting it in each round.
             return self._start(index, replace(task, uses_gpu=True))
@@ -159,7 +173,7 @@ class RayEngine(TurnTakingEngine):
         call = Call(reservation, arguments)
         if embedding:
             self.relay.register(call.id, Call(Reservation(0, embedding["GPU"].amount, 0), shared))
-        is_pooled = bool(gpus) and self.config.device != "cpu"
+        is_pooled = bool(reservation.num_gpus) and self.config.device != "cpu"
         if is_pooled:
             self.pool.submit(call)
         else:
@@ -257,6 +271,7 @@ def open_ray(
     config: ExecutionConfig,
     plugins: tuple[str, ...] = (),
     find_gpus: Callable[[], Sequence[str]] = gpu_names,
+    scenario: AnyScenario | None = None,
 ) -> Iterator[None]:
     """Run the tasks of the enclosed block on Ray. Nested blocks share one connection.
 
@@ -265,15 +280,24 @@ def open_ray(
         plugins: The plugin files that workers must import.
         find_gpus: Returns this machine's GPUs that the tasks can use. A private instance asks it,
             since Ray also counts those that PyTorch cannot use, for which tasks would queue.
+        scenario: Its models decide how many share a GPU. Without one, none do by default.
     """
 
     def has_gpus(*, is_private: bool) -> bool:
         return any(map(has_cuda, live_nodes().values())) and (not is_private or bool(find_gpus()))
 
+    def share_gpus(engine: RayEngine) -> RayEngine:
+        if scenario is None or not (engine.has_gpus and uses_device(scenario)):
+            return engine
+        size = None if config.device == "cpu" else largest_model_bytes(scenario)
+        free = 0 if size is None else _free_gpu_memory(is_private=engine.is_private)
+        return replace(engine, per_gpu=models_per_gpu(size, free))
+
     outer = ENGINE.get()
     if isinstance(outer, RayEngine):
         inner_has_gpus = has_gpus(is_private=True) if outer.is_private else outer.has_gpus
-        with use_engine(replace(outer, config=config, plugins=plugins, has_gpus=inner_has_gpus)):
+        inner = replace(outer, config=config, plugins=plugins, has_gpus=inner_has_gpus)
+        with use_engine(share_gpus(inner)):
             yield
         return
     if _JOB_DIR in Path(config.output_dir).resolve().parts:
@@ -293,6 +317,9 @@ def open_ray(
             config, plugins, driver, is_private, has_gpus(is_private=is_private), pool, relay
         )
         try:
+            engine = share_gpus(engine)
+            if scenario is not None and is_private:  # A cluster's autoscaler would add nodes.
+                engine.start_gpu_workers(scenario)
             with engine.activate():
                 yield
         finally:
@@ -301,6 +328,20 @@ def open_ray(
             others = engine.used_nodes.intersection(live_nodes()) - {node}
             refs = [_on_node(ray_worker.remove_scratch_dir, n).remote(session) for n in others]
             ray.wait(refs, num_returns=len(refs), timeout=GRACE_SECONDS)
+
+
+def _free_gpu_memory(*, is_private: bool) -> int:
+    """Return the least free memory of any GPU node, or 0 if one does not tell."""
+    if is_private:
+        return free_gpu_memory()
+    nodes = [node for node, resources in live_nodes().items() if has_cuda(resources)]
+    # A process that has started CUDA keeps memory, so it ends after the call.
+    ask = ray.remote(num_cpus=0, max_calls=1)(free_gpu_memory)
+    strategies = (NodeAffinitySchedulingStrategy(node, soft=False) for node in nodes)
+    answers = [ask.options(scheduling_strategy=strategy).remote() for strategy in strategies]
+    with suppress(exceptions.RayError):
+        return int(min(ray.get(answers, timeout=GRACE_SECONDS), default=0))
+    return 0
 
 
 @cache

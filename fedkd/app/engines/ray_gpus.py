@@ -3,19 +3,22 @@
 Ray reuses the process of an ordinary task for any GPU, but a process cannot switch GPUs once it has
 initialized CUDA. An actor keeps its GPU, and with it its imports and the frozen models that it has
 loaded. It also keeps its reservation, so idle actors are stopped when other tasks need the room.
+
+If a task runs out of memory on a GPU that it shares, it and all later ones reserve twice as much.
 """
 
 import math
 import time
 import uuid
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import ray
 from ray import exceptions
 
+from fedkd.app.engines.gpu_sharing import gpu_fraction
 from fedkd.app.engines.ray_cluster import live_nodes
 from fedkd.app.engines.ray_worker import CRASHES, GpuWorker
 
@@ -83,6 +86,7 @@ class GpuPool:
     def __init__(self) -> None:
         self._queue: list[Call] = []
         self._workers: list[_GpuActor] = []
+        self._min_gpus = 0.0  # per worker, since memory has run out
 
     @property
     def pending(self) -> list[Any]:
@@ -92,6 +96,11 @@ class GpuPool:
     def submit(self, call: Call) -> None:
         """Queue a call for the next :meth:`update`."""
         self._queue.append(call)
+
+    def prepare(self, reservation: Reservation, count: int, modules: Sequence[str]) -> None:
+        """Start workers before their first calls, so that they import ``modules`` meanwhile."""
+        for _ in range(min(count, MAX_STARTING)):
+            self._start(reservation, modules)
 
     def cancel(self, call: Call) -> None:
         """Forget a call, and kill the worker that is running it."""
@@ -106,6 +115,7 @@ class GpuPool:
             ready = set(ray.wait(pending, num_returns=len(pending), timeout=0)[0])
             for worker in [worker for worker in self._workers if worker.pending in ready]:
                 self._collect(worker)
+        self._apply_minimum()
         for worker in self._workers:
             if worker.pending is None and (call := self._take(worker.reservation)):
                 worker.call = call
@@ -141,6 +151,15 @@ class GpuPool:
         for worker in self._workers[::-1]:
             self._stop(worker)
 
+    def _apply_minimum(self) -> None:
+        """Raise the reservations that are too small, and stop the idle workers that have one."""
+        for call in self._queue:
+            if call.reservation.num_gpus < self._min_gpus:
+                call.reservation = call.reservation._replace(num_gpus=self._min_gpus)
+        for worker in self._workers[::-1]:
+            if worker.call is None and worker.reservation.num_gpus < self._min_gpus:
+                self._stop(worker)
+
     def _take(self, reservation: Reservation) -> Call | None:
         for index, call in enumerate(self._queue):
             if reservation.can_run(call.reservation):
@@ -159,7 +178,9 @@ class GpuPool:
         except exceptions.RayError as error:
             self._stop(worker)
             self._forget_dead_nodes()
-            if call := call or self._blame_failed_start(worker):
+            if call and isinstance(error, exceptions.OutOfMemoryError) and self._thin_out(worker):
+                self._repeat(call)
+            elif call := call or self._blame_failed_start(worker):
                 self._finish(call, reference, retry=isinstance(error, CRASHES))
             return
         if call is None:
@@ -167,9 +188,19 @@ class GpuPool:
             return
         if not outcome.is_healthy:
             self._stop(worker)
+            if self._thin_out(worker):
+                self._repeat(call)
+                return
         # The models of earlier tasks may be the reason that the memory did not suffice.
         self._finish(call, reference, retry=not (outcome.is_healthy or worker.is_fresh))
         worker.is_fresh = False
+
+    def _thin_out(self, worker: _GpuActor) -> bool:
+        """Halve the workers per GPU if this one has shared its own, and return whether it has."""
+        fraction = worker.reservation.num_gpus
+        if fraction < 1:
+            self._min_gpus = max(self._min_gpus, gpu_fraction(int(1 / fraction) // 2))
+        return fraction < 1
 
     def _blame_failed_start(self, worker: _GpuActor) -> Call | None:
         """Return the waiting call that a failed start counts against, so that starts cannot loop.
@@ -187,10 +218,13 @@ class GpuPool:
     def _finish(self, call: Call, result: Any, *, retry: bool) -> None:
         if retry and call.retries < MAX_RETRIES:
             call.retries += 1
-            call.id = uuid.uuid4().hex
-            self._queue.insert(0, call)
+            self._repeat(call)
         else:
             call.result = result
+
+    def _repeat(self, call: Call) -> None:
+        call.id = uuid.uuid4().hex
+        self._queue.insert(0, call)
 
     def _forget_dead_nodes(self) -> None:
         """Drop idle workers that died with their node, before each of them costs a retry."""
@@ -213,8 +247,11 @@ class GpuPool:
                 self._stop(worker)
         for reservation, count in missing.items():
             for _ in range(min(count, MAX_STARTING) - starting[reservation]):
-                actor = _ACTOR.options(**reservation._asdict()).remote()
-                self._workers.append(_GpuActor(actor, reservation, actor.node.remote()))
+                self._start(reservation)
+
+    def _start(self, reservation: Reservation, modules: Sequence[str] = ()) -> None:
+        actor = _ACTOR.options(**reservation._asdict()).remote()
+        self._workers.append(_GpuActor(actor, reservation, actor.node.remote(*modules)))
 
     def _stop(self, worker: _GpuActor) -> None:
         self._workers.remove(worker)

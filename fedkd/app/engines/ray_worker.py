@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,7 +28,7 @@ from fedkd._utils.disk import (
     raise_if_disk_full,
 )
 from fedkd._utils.garbage_collection import tune_gc
-from fedkd._utils.gpus import release_gpu
+from fedkd._utils.gpus import is_gpu_occupied, release_gpu
 from fedkd._utils.heartbeat import ACTIVITY, INTERVAL_SECONDS, heartbeats
 from fedkd._utils.locks import file_lock
 from fedkd._utils.mapped_files import reduce_mapped
@@ -124,14 +125,27 @@ class GpuWorker:
     by each task, which also gets its own context variables and random state.
     """
 
-    def node(self) -> str:
-        """Return the ID of this worker's node."""
+    def node(self, *modules: str) -> str:
+        """Import those of the modules that are installed, and return the ID of this node."""
+        for name in modules:
+            with suppress(ImportError):
+                import_module(name)
         return str(ray.get_runtime_context().get_node_id())
 
     def execute(self, *arguments: Any) -> Outcome:
         """Call :func:`execute`, and then release the task's GPU memory."""
+        is_shared = ray.get_runtime_context().get_assigned_resources().get("GPU", 1) < 1  # type: ignore[no-untyped-call]  # untyped in Ray
+        if is_shared and is_gpu_occupied():  # The task would compute on the CPU.
+            return Outcome(self.node(), b"", is_healthy=False)
         ACTIVITY.ran_out_of_memory = False
-        outcome = execute(*arguments)
+        try:
+            outcome = execute(*arguments)
+        except Exception as error:
+            from fedkd.models.hardware import is_out_of_memory  # noqa: PLC0415  # imports PyTorch
+
+            if is_shared and is_out_of_memory(error):
+                return Outcome(self.node(), b"", is_healthy=False)
+            raise
         return outcome._replace(is_healthy=release_gpu() and not ACTIVITY.ran_out_of_memory)
 
 

@@ -31,10 +31,10 @@ _PRELOADED = (
 )
 
 
-def main(driver: socket.socket) -> None:
+def main(driver: socket.socket, optional: list[str]) -> None:
     """Fork a worker for each pair of pipes that arrives, and send a byte when ready for more."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # On Ctrl-C, the driver ends its workers.
-    _preload()
+    _preload(optional)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The system then reaps the workers.
     descriptors = _fork_workers(driver)
     if not descriptors:
@@ -55,10 +55,15 @@ def _fork_workers(driver: socket.socket) -> list[int]:
     return []
 
 
-def _preload() -> None:
+def _preload(optional: list[str]) -> None:
     gc.disable()
     for name in _PRELOADED:
         import_module(name)
+    # Libraries ask whether there is a GPU. If that started CUDA, no forked worker could use it.
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    for name in optional:
+        with suppress(ImportError):
+            import_module(name)
     import_module("fedkd.app.engines.apps").simulated_client_app()
     import_module("fedkd.cache.keys").code_hash()  # Each worker would read all source files again.
     gc.freeze()  # A worker that scanned these objects would copy the pages that it shares.
@@ -67,4 +72,4 @@ def _preload() -> None:
 
 
 if __name__ == "__main__":
-    main(socket.socket(fileno=int(sys.argv[1])))
+    main(socket.socket(fileno=int(sys.argv[1])), sys.argv[2:])

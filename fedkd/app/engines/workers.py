@@ -56,11 +56,14 @@ class LocalWorker:
 class ForkServer:
     """The process that runs :mod:`.worker_main`. Get the shared one from :func:`fork_server`.
 
+    Args:
+        preload: Further modules to import, if they are installed.
+
     Raises:
         OSError: If it cannot be started.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, preload: Collection[str] = ()) -> None:
         if getattr(sys, "frozen", False):  # Its executable would run the application again.
             raise OSError("a frozen application has no Python to start")
         self._is_ready = False
@@ -73,7 +76,7 @@ class ForkServer:
                 end.settimeout(None)  # The user may have set a default.
             # -P: The working directory may have a file that is named like a library.
             self.process = subprocess.Popen(
-                [sys.executable, "-P", "-u", "-m", _PROGRAM, str(theirs.fileno())],
+                [sys.executable, "-P", "-u", "-m", _PROGRAM, str(theirs.fileno()), *preload],
                 stdin=subprocess.DEVNULL,
                 env=os.environ | _NO_THREADS | {"PYTHONPATH": path},
                 pass_fds=[theirs.fileno()],
@@ -120,16 +123,16 @@ class ForkServer:
 _servers: list[ForkServer] = []  # at most one
 
 
-def fork_server() -> ForkServer:
+def fork_server(preload: Collection[str] = ()) -> ForkServer:
     """Return this process's fork server, which stays for later runs.
 
     The caller owns the process, or no thread can yet, because PyTorch has not been imported.
     A server that has died is replaced. So is the parent's in a forked process, to which it looks
-    dead.
+    dead. Only a new server imports the modules in ``preload``.
     """
     if not _servers or _servers[0].process.poll() is not None:
         stop_fork_server()
-        _servers.append(ForkServer())
+        _servers.append(ForkServer(preload))
     return _servers[0]
 
 

@@ -24,7 +24,7 @@ from fedkd._utils.logs import warn_all
 from fedkd._utils.processes import is_alive
 from fedkd.app.engines.local import SPARE_NICENESS, open_local
 from fedkd.app.engines.local_cores import Lanes, plan_lanes
-from fedkd.app.engines.machine import MachineResources, detect_resources
+from fedkd.app.engines.machine import MPS, MachineResources, detect_resources
 from fedkd.app.engines.workers import WorkerPool, fork_server, stop_fork_server
 from fedkd.app.run.runner import start_workers
 from fedkd.errors import DataError, EngineError, FedkdWarning, ModelError, Notice, ScenarioError
@@ -302,7 +302,8 @@ DEEP = {"student": {"model": "transformer", "num_layers": 1}}
         (DEEP, -1, "ABA", Lanes(3, (0, 1, 2))),
         (DEEP, 2, "AAAA", Lanes(2, (0, 1))),
         (DEEP, 1, "AAAA", Lanes(1, (0,))),
-        (DEEP, 8, "A", Lanes(1, (0,))),
+        (DEEP, 3, "A", Lanes(3, (0, 0, 0))),
+        (DEEP, 3, [MPS], Lanes(1, (0,))),
         ({"student": {"model": "module", "factory": "own:Net"}}, None, "AA", Lanes(1, (0,))),
         (
             {"teacher": {"model": "frozen", "name": "large", "device_map": "auto"}},
@@ -312,12 +313,46 @@ DEEP = {"student": {"model": "transformer", "num_layers": 1}}
         ),
     ],
 )
-def test_no_two_lanes_share_a_gpu(changes, n_jobs, gpus, expected, *, tmp_path, monkeypatch):
+def test_lanes_take_the_gpus_in_turn(changes, n_jobs, gpus, expected, *, tmp_path, monkeypatch):
     monkeypatch.delenv("FEDKD_N_JOBS")
     monkeypatch.delenv("OMP_NUM_THREADS")
     monkeypatch.setattr("fedkd.app.engines.local_cores._free_memory", lambda limit: (limit, 1e9))
     scenario = small(tmp_path, public=True, run={"n_jobs": n_jobs}, **changes)
     assert plan_lanes(scenario, MachineResources(32, tuple(gpus), 1e12)) == expected
+
+
+@pytest.mark.parametrize(("gpu_memory", "expected"), [(1e9, 1), (10e9, 3), (1e12, 16)])
+def test_as_many_lanes_share_a_gpu_as_checkpoints_fit(gpu_memory, expected, tmp_path, monkeypatch):
+    monkeypatch.delenv("FEDKD_N_JOBS")
+    monkeypatch.delenv("OMP_NUM_THREADS")
+    monkeypatch.setattr("fedkd.app.engines.local_cores._free_memory", lambda limit: (limit, 1e9))
+    (folder := tmp_path / "model").mkdir()
+    for name in ("config.json", "vocab.txt", "model.safetensors", "pytorch_model.bin"):
+        (folder / name).touch()
+        os.truncate(folder / name, 10**8 if "model" in name else 0)
+    scenario = small(tmp_path, public=True, student={"model": "transformer", "name": str(folder)})
+    lanes = plan_lanes(scenario, MachineResources(32, ("A",), 1e12, gpu_memory))
+    assert lanes == Lanes(expected, (0,) * expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_fitting", [2, 0])
+def test_full_gpu_gets_fewer_workers_and_in_the_end_none(num_fitting):
+    driver = os.getpid()
+
+    def train(client):
+        """Fail beside too many workers, once all that the tasks have started are there."""
+        time.sleep(0.2)
+        if os.getpid() != driver and len(psutil.Process().parent().children()) > num_fitting:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return client, os.getpid()
+
+    with open_local(Lanes(4, (0,) * 4), (), has_own_code=False, is_requested=True, overlaps=True):
+        for _ in range(2):
+            tasks = [Task(train, (client,), affinity=client) for client in range(4)]
+            clients, processes = zip(*run_tasks(tasks), strict=True)
+            assert clients == (0, 1, 2, 3)
+    assert len(set(processes) - {driver}) == num_fitting
 
 
 @pytest.mark.parametrize(("granted", "expected"), [(None, "02"), ("4, 5,7,6", "47")])

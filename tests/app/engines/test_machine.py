@@ -129,7 +129,9 @@ def test_private_ray_reserves_only_gpus_that_work(
 ):
     card.has_driver = has_driver
     monkeypatch.setattr(ray_engine, "live_nodes", lambda: {"node": {"GPU": 1}})
+    monkeypatch.setattr(ray_engine, "_free_gpu_memory", lambda **_: 7e9)
     scenario = small(tmp_path, student=DEEP, run={"backend": "ray"})
     outer = ray_engine.RayEngine(scenario.run, (), None, is_private, True, None, None)
     with use_engine(outer), start_workers(scenario):
         assert ENGINE.get().has_gpus == expected
+        assert ENGINE.get().per_gpu == (4 if expected else 1)

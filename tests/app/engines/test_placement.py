@@ -66,6 +66,13 @@ def test_frozen_encoders_get_their_gpu_only_for_embedding(run, model, own, embed
     ] == embedding
 
 
+@pytest.mark.parametrize(("resources", "expected"), [({}, 0.1666), (TABLES, 0.5)])
+def test_models_share_a_gpu_unless_a_table_says_otherwise(resources, expected):
+    run = ExecutionConfig(resources=resources)
+    for request, model in ((ray_request, TRANSFORMER), (embedding_request, {"model": "encoder"})):
+        assert request(run, "teacher", model, has_gpus=True, per_gpu=6)["GPU"].amount == expected
+
+
 def test_a_single_node_must_meet_all_demands():
     request = ray_request(ExecutionConfig(threads=4), "student", TRANSFORMER, has_gpus=True)
     assert find_shortage(request, [{"CPU": 8}, {"CPU": 1, "GPU": 1}]) == request["GPU"]
