@@ -11,10 +11,10 @@ _TRAINING_KEYS = {
     *TrainableModel.model_fields,
     *vars(StepConfig()),
     *("min_steps", "solver", "l2_strength", "gradient_checkpointing", "dtype"),
-    *("eval_batch_size", "eval_batch_tokens", "frozen_layers"),
+    *("eval_batch_size", "eval_batch_tokens", "frozen_layers", "max_batch_size"),
 } - {"model"}
 # These decide how much time and memory a round takes, so they are the client's to choose.
-_BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")
+_BUDGET_KEYS = ("batch_size", "max_batch_size", "max_steps", "num_microbatches")
 _CODE_KEYS = ("estimator", "factory", "function")  # "module:function@tag", or a class's name
 _MAX_VALUE_LENGTH = 60
 _KINDS = {

@@ -213,6 +213,8 @@ class StepConfig:
 
     Attributes:
         num_microbatches: Number of microbatches over which a batch's gradient is accumulated.
+        merged_tokens: A batch of texts has no more microbatches than it needs to keep each within
+            this many tokens. None always splits it into ``num_microbatches``.
         warmup_ratio: Fraction of steps with linear warmup, followed by linear decay to 0. None
             keeps the learning rate constant.
         head_learning_rate: Separate learning rate of the output layer, if any.
@@ -224,6 +226,7 @@ class StepConfig:
     warmup_ratio: float | None = None
     head_learning_rate: float | None = None
     training_step: Callable[..., Tensor] | None = None
+    merged_tokens: int | None = None
 
     def lr_scale(self, step: int, steps: int) -> float:
         """Return the learning rate multiplier at the zero-based ``step`` out of ``steps``."""
@@ -390,6 +393,10 @@ class TrainableModel(ModelConfig):
         """
         return self
 
+    def with_batches_for(self, num_samples: int) -> Self:
+        """Return the settings for passes over this many samples. Most have one ``batch_size``."""
+        return self
+
     def freezing(self, classifier: Classifier, inputs: Any) -> AbstractContextManager[Self]:
         """Return a context that freezes what these settings do not train. Most freeze nothing.
 
@@ -425,7 +432,7 @@ class TrainableModel(ModelConfig):
 
     def fixed_steps(self, num_samples: int) -> int:
         """Return the length of a fixed schedule that fits ``num_samples`` samples."""
-        epoch_steps = math.ceil(num_samples / self.batch_size)
+        epoch_steps = math.ceil(num_samples / self.with_batches_for(num_samples).batch_size)
         # No validation set picks the checkpoint here, so more steps could overfit a shallow model.
         min_steps = self.required_steps(epoch_steps) if self.is_deep else 0
         return max(min_steps, self.max_epochs * epoch_steps)

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 CPU = torch.device("cpu")
+MAX_RESTING_FRACTION = 1 / 16  # of a GPU's free memory, which other processes share
 
 
 @dataclass
@@ -96,6 +97,14 @@ def _moved(tensor: torch.Tensor, device: torch.device) -> torch.Tensor:
     if copy is not tensor and tensor.is_leaf:  # `check_registered` must still find such a weight.
         copy.requires_grad_(tensor.requires_grad)
     return copy
+
+
+def resting_device(device: torch.device, num_bytes: int) -> torch.device:
+    """Return where to keep a cache for computations on ``device``: there, if it has ample room."""
+    if device.type != "cuda":
+        return CPU
+    free, _ = torch.cuda.mem_get_info(device)
+    return device if num_bytes <= MAX_RESTING_FRACTION * free else CPU
 
 
 def module_device(module: nn.Module) -> torch.device:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from fedkd._utils.resource_limits import memory_limit
-from fedkd.models.device import module_device
+from fedkd.models.device import module_device, resting_device
 from fedkd.models.prefetch import to_device
 
 MAX_CACHE_BYTES = 2**29  # 350,000 tokens of MiniLM
@@ -72,15 +72,17 @@ class FrozenLayers:
         """Keep the outputs for as many of these batches as the cache has room for.
 
         Nothing is added later. An output's last bits depend on its batch, so training would
-        otherwise not resume exactly from a checkpoint.
+        otherwise not resume exactly from a checkpoint. For the same reason, a GPU's free memory
+        only decides where the outputs are kept, and not how many.
         """
         width = self._module.config.hidden_size
         size = min(MAX_CACHE_BYTES, int(MAX_MEMORY_FRACTION * memory_limit()))
+        device = resting_device(module_device(self._body), size)
         for batch in batches:
             size -= batch["input_ids"].numel() * width * torch.float32.itemsize
             if size < 0:
                 break
-            outputs = self._compute(batch).cpu()
+            outputs = self._compute(batch).to(device)
             for (key, length), output in zip(_texts(batch), outputs, strict=True):
                 self._cache[key] = output[:length]
 

@@ -16,6 +16,7 @@ no such form. MPNet, for example, adds a position bias to every attention score.
 """
 
 import copy
+from collections.abc import Mapping
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -32,6 +33,7 @@ from fedkd.models.serialization import CHECKPOINT_DIR, read_weights, write_weigh
 HEAD_DIRS = POOLING_DIR, _, _ = "1_Pooling", "2_LayerNorm", "3_Dense"
 MODULES_FILE = "modules.json"
 _STOCK = "sentence_transformers.sentence_transformer.modules"
+_BODY, _NORM, _DENSE = "backbone.", "head.1.norm", "head.2.linear"  # in our network's weights
 # The names of the stock head's two linear layers, by model type.
 _HEAD_LAYERS = {"bert": ("bert.pooler.dense", "classifier")} | dict.fromkeys(
     ("roberta", "xlm-roberta", "camembert"), ("classifier.dense", "classifier.out_proj")
@@ -71,10 +73,14 @@ class PooledNetwork(nn.Module):
         is_bert = self.config.model_type in _HEAD_LAYERS and not self.config.is_decoder
         return is_bert and self.head[0].pooling_mode in _POOLING_SCALES
 
-    def stock_weights(self) -> dict[str, Tensor]:
-        """Return the weights of that classifier by name, as the module's docstring derives them."""
-        pooling, norm, dense = self.head
-        token_scale, gain = _POOLING_SCALES[pooling.pooling_mode]
+    def stock_weights(self, state: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
+        """Return the weights of that classifier by name, as the module's docstring derives them.
+
+        Args:
+            state: The weights to convert, if not those of ``state_dict``.
+        """
+        state = state or self.state_dict()
+        token_scale, gain = _POOLING_SCALES[self.head[0].pooling_mode]
         prefix = self.backbone.base_model_prefix
         layers = self.backbone.encoder.layer
         identity = torch.eye(self.config.hidden_size)
@@ -82,19 +88,41 @@ class PooledNetwork(nn.Module):
         added["attention.self.value.weight"] = gain * identity
         added["attention.output.dense.weight"] = gain * identity
         added["attention.output.LayerNorm.weight"] = torch.ones(len(identity))
-        body = self.backbone.state_dict()
-        for key, weight in layers[-1].output.LayerNorm.state_dict().items():
-            scaled = token_scale * weight.float()  # which could underflow in float16
-            body[f"encoder.layer.{len(layers) - 1}.output.LayerNorm.{key}"] = scaled
-            added[f"output.LayerNorm.{key}"] = _TANH_SCALE * norm.norm.state_dict()[key]
+        body = {k.removeprefix(_BODY): w for k, w in state.items() if k.startswith(_BODY)}
+        for key in ("weight", "bias"):
+            last = f"encoder.layer.{len(layers) - 1}.output.LayerNorm.{key}"
+            body[last] = token_scale * body[last].float()  # which could underflow in float16
+            added[f"output.LayerNorm.{key}"] = _TANH_SCALE * state[f"{_NORM}.{key}"]
         body |= {f"encoder.layer.{len(layers)}.{key}": w for key, w in added.items()}
         hidden, output = _HEAD_LAYERS[self.config.model_type]
         return {f"{prefix}.{k}": w for k, w in body.items() if not k.startswith("pooler.")} | {
             f"{hidden}.weight": identity,
             f"{hidden}.bias": torch.zeros(len(identity)),
-            f"{output}.weight": dense.linear.weight.detach() / _TANH_SCALE,
-            f"{output}.bias": dense.linear.bias.detach(),
+            f"{output}.weight": state[f"{_DENSE}.weight"] / _TANH_SCALE,
+            f"{output}.bias": state[f"{_DENSE}.bias"],
         }
+
+    def from_stock_weights(self, saved: Mapping[str, Tensor]) -> dict[str, Tensor] | None:
+        """Invert :meth:`stock_weights`, or return None if the added weights have changed.
+
+        The result lacks the backbone's pooler, which this network does not use.
+        """
+        prefix = f"{self.backbone.base_model_prefix}."
+        depth = len(self.backbone.encoder.layer)
+        token_scale, _ = _POOLING_SCALES[self.head[0].pooling_mode]
+        _, output = _HEAD_LAYERS[self.config.model_type]
+        own = self.state_dict()
+        names = (name for name in own if name.startswith(_BODY) and ".pooler." not in name)
+        state = {name: saved[prefix + name.removeprefix(_BODY)] for name in names}
+        for key in ("weight", "bias"):
+            last, added = (f"encoder.layer.{i}.output.LayerNorm.{key}" for i in (depth - 1, depth))
+            state[_BODY + last] = saved[prefix + last] / token_scale
+            state[f"{_NORM}.{key}"] = saved[prefix + added] / _TANH_SCALE
+        state[f"{_DENSE}.weight"] = _TANH_SCALE * saved[f"{output}.weight"]
+        state[f"{_DENSE}.bias"] = saved[f"{output}.bias"]
+        state = {name: weight.to(own[name].dtype) for name, weight in state.items()}
+        pairs = ((weight, saved[key]) for key, weight in self.stock_weights(state).items())
+        return state if all(a is b or a.equal(b.to(a.dtype)) for a, b in pairs) else None
 
     def save_pretrained(self, folder: Path) -> None:
         """Save the network in its stock form, which it must have."""
@@ -154,21 +182,12 @@ def load_stock_form(folder: Path, name: str, config: Any) -> PooledNetwork | Non
         ModelError: If a file is unreadable, or the weights do not match the configuration.
     """
     backbone = load_model("AutoModel", folder, name, config, config.dtype, new_head=True)
-    saved = read_weights(folder)
-    layers = backbone.encoder.layer
-    prefix = f"{backbone.base_model_prefix}.encoder.layer"
-    mode = "mean" if layers.pop(-1).attention.self.value.weight.any() else "cls"
+    added = backbone.encoder.layer.pop(-1)
+    mode = "mean" if added.attention.self.value.weight.any() else "cls"
     backbone.config.num_hidden_layers -= 1
     network = PooledNetwork(backbone, import_optional(_STOCK).Pooling(config.hidden_size, mode))
-    token_scale, _ = _POOLING_SCALES[mode]
-    _, output = _HEAD_LAYERS[config.model_type]
-    for layer, path, scale in (
-        (layers[-1].output.LayerNorm, f"{prefix}.{len(layers) - 1}.output.LayerNorm", token_scale),
-        (network.head[1].norm, f"{prefix}.{len(layers)}.output.LayerNorm", _TANH_SCALE),
-    ):
-        layer.load_state_dict({key: saved[f"{path}.{key}"] / scale for key in ("weight", "bias")})
-    network.head[2].linear.load_state_dict(
-        {"weight": _TANH_SCALE * saved[f"{output}.weight"], "bias": saved[f"{output}.bias"]}
-    )
-    expected = network.stock_weights().items()
-    return network if all(w.equal(saved[key].to(w.dtype)) for key, w in expected) else None
+    state = network.from_stock_weights(read_weights(folder))
+    if state is None:
+        return None
+    network.load_state_dict(state, strict=False)
+    return network

@@ -65,6 +65,7 @@ def anchored_schedule(
         num_samples: The number of the client's training samples.
         share: Their fraction of the samples of all clients in the round.
     """
+    settings = settings.with_batches_for(num_samples)
     fraction = REFINING_PRIVATE_FRACTION if settings.is_refining else PRIVATE_BATCH_FRACTION
     num_private = math.ceil(fraction * settings.batch_size)
     epoch_steps = math.ceil(settings.epoch_size(num_samples) / num_private)
@@ -132,7 +133,7 @@ class AnchoredTask:
             Probabilities at ``temperature``, shape (num_queries, num_classes).
         """
         inputs = self._featurize(student)
-        settings = settings.for_refinement()
+        settings = settings.for_refinement().with_batches_for(len(self.private))
         queries = np.arange(len(self.queries))
         drawn = np.arange(len(inputs))
         if settings.is_refining:  # Its few steps read only some samples, so the rest are skipped.
@@ -323,7 +324,7 @@ class AnchoredTask:
             optimizer.damp_rare_inputs(model.as_dense().layers[0].get_parameter("weight"))
         config = settings.step_config
         if settings.batch_size == 1:  # A step needs a query and a private sample, one at a time.
-            config = replace(config, num_microbatches=2)
+            config = replace(config, num_microbatches=2, merged_tokens=None)
         # Dropout would move every teacher away from the student alike, and the server sums that.
         train_without_noise(model.module)
         for step, batch in enumerate(track(batches, "anchored teacher")):

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from fedkd._utils.files import atomic_open
 from fedkd._utils.remote_files import fetch, publish
 from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd.models.device import module_device, resting_device
 
 logger = logging.getLogger(__name__)
 
@@ -100,8 +101,14 @@ class Checkpoint:
 
 
 def copy_weights(module: nn.Module) -> Mapping[str, Tensor]:
-    """Copy a module's state to the CPU, except for frozen parameters such as LoRA's base model."""
+    """Copy a module's state, except for frozen parameters such as LoRA's base model.
+
+    The copy stays on a GPU that has room for it, and is on the CPU otherwise.
+    """
     dense = (layer for layer in module.modules() if not isinstance(layer, SparseEmbeddingBag))
     frozen = {p for layer in dense for p in layer.parameters(recurse=False) if not p.requires_grad}
-    state = module.state_dict(keep_vars=True).items()
-    return {name: x.detach().to("cpu", copy=True) for name, x in state if x not in frozen}
+    state = {name: x for name, x in module.state_dict(keep_vars=True).items() if x not in frozen}
+    device = module_device(module)
+    if device.type != "cpu":
+        device = resting_device(device, sum(x.nbytes for x in state.values()))
+    return {name: x.detach().to(device, copy=True) for name, x in state.items()}

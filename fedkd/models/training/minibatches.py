@@ -239,6 +239,9 @@ def training_step(
     """
     optimizer.zero_grad()
     num_parts = step_config.num_microbatches
+    if num_parts > 1 and step_config.merged_tokens and (lengths := inputs.lengths) is not None:
+        num_tokens = len(indices) * int(lengths[indices].max())
+        num_parts = min(num_parts, math.ceil(num_tokens / step_config.merged_tokens))
     for micro in filter(len, np.array_split(indices, num_parts) if num_parts > 1 else [indices]):
         if step_config.training_step:
             value = step_config.training_step(classifier, inputs, loss, micro)
