@@ -11,6 +11,7 @@ from torch.nn import functional
 from transformers import AutoModel, AutoTokenizer
 
 BATCH_SIZE = 16
+GPU_EVAL_SIZE = 256
 LEARNING_RATE = 1e-4
 HEAD_LEARNING_RATE = 2e-3
 DISTILLATION_EPOCHS = 4
@@ -20,8 +21,9 @@ FEDAVG_ROUNDS = 5  # of one epoch each
 class Network(nn.Module):
     """A sentence encoder with mean pooling and a new linear head."""
 
-    def __init__(self, checkpoint: str, num_classes: int) -> None:
+    def __init__(self, checkpoint: str, num_classes: int, batch_size: int = BATCH_SIZE) -> None:
         super().__init__()
+        self.batch_size = batch_size
         self.tokenizer = AutoTokenizer.from_pretrained(checkpoint)
         self.body = AutoModel.from_pretrained(checkpoint)
         self.head = nn.Linear(self.body.config.hidden_size, num_classes)
@@ -29,8 +31,10 @@ class Network(nn.Module):
     def forward(self, texts: Sequence[str]) -> Tensor:
         """Return logits, shape (num_texts, num_classes)."""
         batch = self.tokenizer(list(texts), padding=True, truncation=True, return_tensors="pt")
+        batch = batch.to(self.body.device)
         mask = batch["attention_mask"][..., None]
-        mean = (self.body(**batch)[0] * mask).sum(dim=1) / mask.sum(dim=1)
+        with torch.autocast(mask.device.type, torch.bfloat16, enabled=mask.is_cuda):
+            mean = (self.body(**batch)[0] * mask).sum(dim=1) / mask.sum(dim=1)
         return self.head(functional.layer_norm(mean, mean.shape[1:]))
 
     def fit(self, texts: pd.Series, targets: Tensor, epochs: int) -> Network:
@@ -38,7 +42,8 @@ class Network(nn.Module):
         head = {"params": self.head.parameters(), "lr": HEAD_LEARNING_RATE}
         groups = [{"params": self.body.parameters()}, head]
         optimizer = torch.optim.AdamW(groups, LEARNING_RATE, fused=True)
-        batches = _batches(texts)
+        batches = _batches(texts, self.batch_size)
+        targets = targets.to(self.body.device)
         self.train()
         for _ in range(epochs):
             for index in torch.randperm(len(batches)):
@@ -51,8 +56,8 @@ class Network(nn.Module):
     @torch.no_grad()
     def predict_proba(self, texts: pd.Series) -> Tensor:
         """Return probabilities, shape (num_texts, num_classes)."""
-        batches = _batches(texts)
-        logits = torch.cat([self.eval()(texts.iloc[rows]) for rows in batches])
+        batches = _batches(texts, GPU_EVAL_SIZE if self.head.weight.is_cuda else self.batch_size)
+        logits = torch.cat([self.eval()(texts.iloc[rows]) for rows in batches]).cpu()
         return logits[np.argsort(np.concatenate(batches))].softmax(dim=1)
 
 
@@ -62,6 +67,19 @@ def distill(start: Network, sites: Sequence[pd.DataFrame], public: pd.Series) ->
     weighted = zip(_shares(sites), teachers, strict=True)
     soft_labels = sum(share * teacher.predict_proba(public) for share, teacher in weighted)
     return start.fit(public, soft_labels, DISTILLATION_EPOCHS)
+
+
+def refine(student: Network, sites: Sequence[pd.DataFrame], public: pd.Series) -> Network:
+    """Let each site continue the student on its labels and as many public texts, and distill."""
+    anchor = student.predict_proba(public)
+    soft_labels = torch.zeros_like(anchor)
+    for share, site in zip(_shares(sites), sites, strict=True):
+        rows = torch.randint(len(public), (len(site),)).numpy()
+        labels = functional.one_hot(torch.tensor(site["label"].to_numpy()), anchor.shape[1])
+        texts = pd.concat([site["text"], public.iloc[rows]])
+        teacher = _copy(student).fit(texts, torch.cat([labels, anchor[rows]]), 1)
+        soft_labels += share * teacher.predict_proba(public)
+    return student.fit(public, soft_labels, 1)
 
 
 def fedavg(
@@ -77,15 +95,18 @@ def fedavg(
 
 def teach(start: Network, site: pd.DataFrame, epochs: int) -> Network:
     """Train a copy of a network on a site's labels."""
-    teacher = copy.deepcopy(start, {id(start.tokenizer): start.tokenizer})
-    return teacher.fit(site["text"], torch.tensor(site["label"].to_numpy()), epochs)
+    return _copy(start).fit(site["text"], torch.tensor(site["label"].to_numpy()), epochs)
+
+
+def _copy(network: Network) -> Network:
+    return copy.deepcopy(network, {id(network.tokenizer): network.tokenizer})
 
 
 def _shares(sites: Sequence[pd.DataFrame]) -> list[float]:
     return [len(site) / sum(map(len, sites)) for site in sites]
 
 
-def _batches(texts: pd.Series) -> list[np.ndarray]:
+def _batches(texts: pd.Series, size: int) -> list[np.ndarray]:
     """Group texts of similar length, which need little padding."""
     order = np.argsort(texts.str.len().to_numpy(), kind="stable")
-    return np.split(order, range(BATCH_SIZE, len(order), BATCH_SIZE))
+    return np.split(order, range(size, len(order), size))

@@ -1,230 +1,134 @@
-"""Verify a GPU against the CPU, then time it: throughput, each method, and clients sharing it.
+"""Time the scenario ``ten-transformers`` on a GPU, beside a plain script and Flower's FedAvg.
 
-python -m benchmarks.speed.gpu [--json FILE] [--small]
+python -m benchmarks.speed.gpu [--baseline CHECKOUT] [--checkpoint NAME] [--json FILE] [--small]
 
-The models are small, randomly initialized transformers, so nothing is downloaded. Without a GPU the
-script exits with status 0, and if a check fails with status 1. ``--small`` runs a smoke test with
-tiny models, also on a CPU.
+Each contestant is a new process with the same split, so its time includes its imports. The plain
+script takes the same stages at the same batch size. Flower stops at the first round that is as
+accurate as fedkd's student. Without a GPU, only ``--small`` runs, at the scenario's own size.
 """
 
 import argparse
 import json
-import tempfile
-import time
-from collections.abc import Callable
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from importlib.metadata import version
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from tempfile import TemporaryDirectory
 
-import numpy as np
-import torch
-
-from fedkd._utils.compute_settings import RuntimeConfig, default_device, use_runtime
+from benchmarks.evidence import Record
+from benchmarks.experiment import format_table
+from benchmarks.speed.processes import ROOT, measure_process
 from fedkd._utils.files import read_json
-from fedkd.app.run.runner import run_scenario
-from fedkd.app.scenario.config import Scenario
-from fedkd.app.scenario.load import load_scenario, parse_scenario
-from fedkd.methods import METHODS
-from fedkd.models.base import Classifier
-from fedkd.models.hardware import describe_device
-from fedkd.models.hf.transformer import Transformer
-from fedkd.models.training import trainer
+from fedkd.models.hf.hub import resolve_model_dir
 
-REPEATS = 3
-CLIENTS_PER_GPU = (1, 2, 4, 8)
-CLIENTS = 8
-LARGE = {
-    "model": "transformer",
-    "num_layers": 6,
-    "hidden_size": 384,
-    "num_heads": 6,
-    "max_length": 64,
-}
-SMALL = {
-    "model": "transformer",
-    "num_layers": 1,
-    "hidden_size": 16,
-    "num_heads": 2,
-    "max_length": 16,
-}
-Metrics = dict[str, Any]
+SCENARIO = ROOT / "scenarios" / "examples" / "ten-transformers.toml"
+FULL_SIZE = ("data.max_samples=9000", "data.transfer.max_samples=3000")
+CHECKPOINT = "sentence-transformers/all-MiniLM-L6-v2"
+LIBRARIES = ("torch", "transformers", "ray", "flwr")
+PEERS = "benchmarks.speed.peers.fine_tuning"
+_SMI = ("nvidia-smi", "--id=0", "--format=csv,noheader,nounits")
 
 
-def texts(num_samples: int) -> list[str]:
-    """Generate synthetic texts of 40 random tokens each."""
-    rng = np.random.default_rng(0)
-    return [" ".join(f"w{i}" for i in row) for row in rng.integers(0, 3000, (num_samples, 40))]
+@contextmanager
+def watch_gpu() -> Iterator[Record]:
+    """Yield a record that gets the first GPU's mean utilization and peak memory in the block."""
+    record: Record = {}
+    if not shutil.which(_SMI[0]):
+        yield record
+        return
+    command = [*_SMI, "--query-gpu=utilization.gpu,memory.used", "--loop-ms=200"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as monitor:
+        try:
+            yield record
+        finally:
+            monitor.terminate()
+            lines = monitor.communicate()[0].splitlines()[:-1]  # The last may be incomplete.
+    busy, mebibytes = zip(*(map(float, line.split(",")) for line in lines), strict=True)
+    record |= {"gpu_busy": round(fmean(busy) / 100, 2), "gpu_gb": round(max(mebibytes) / 954, 1)}
 
 
-def best_time(work: Callable[[], object]) -> float:
-    """Return the best wall time of several calls, synchronizing the GPU around each."""
-    times = []
-    for _ in range(REPEATS):
-        _synchronize()
-        start = time.perf_counter()
-        work()
-        _synchronize()
-        times.append(time.perf_counter() - start)
-    return min(times)
+def run(arguments: Sequence[object], folder: Path, checkout: Path = ROOT) -> tuple[Record, str]:
+    """Run ``python -m`` with these arguments, and return its costs and its last line."""
+    variables = {key: os.environ[key] for key in os.environ.keys() & {"FEDKD_DATA"}}
+    variables["PYTHONPATH"] = os.pathsep.join(map(str, [checkout, *sys.path[1:]]))
+    command = [sys.executable, "-m", *map(str, arguments)]
+    with watch_gpu() as gpu:
+        costs, output = measure_process(command, folder, checkout, FEDKD_CACHE="off", **variables)
+    return costs | gpu, output.strip().rpartition("\n")[2]
 
 
-def _synchronize() -> None:
-    getattr(torch, default_device().type).synchronize()
+def run_fedkd(folder: Path, changes: Sequence[str], backend: str, checkout: Path) -> Record:
+    """Run the scenario in a new directory."""
+    options = [part for change in changes for part in ("--set", change)]
+    folder.mkdir()
+    costs, _ = run(["fedkd", "run", SCENARIO, "--backend", backend, *options], folder, checkout)
+    result = read_json(_seed_dir(folder) / "result.json")
+    (scores,) = result["methods"].values()
+    return costs | {key: scores[key] for key in ("accuracy", "nll")} | {"stages": result["seconds"]}
 
 
-def train_and_predict(device: Any, **settings: Any) -> np.ndarray:
-    """Train a small transformer without dropout, whose masks differ between devices."""
-    label = np.arange(64) % 4
-    # An easy task, because rounding errors grow in training that has not converged.
-    samples = [f"{'abcd'[y]} " * (2 + index % 3) for index, y in enumerate(label)]
-    model = Transformer(
-        **SMALL | {"hidden_size": 64}, max_steps=50, learning_rate=0.003, **settings
-    )
-    with use_runtime(RuntimeConfig(device=device, deterministic=device != "mps")):
-        built = model.build(4, seed=0, public_inputs=samples, fit_inputs=samples)
-        for layer in built.module.modules():
-            if isinstance(layer, torch.nn.Dropout):
-                layer.p = 0.0
-        trainer.fit(built, samples, trainer.hard_label_loss(label), model, seed=0)
-        return trainer.predict_proba(built, samples)
+def run_peer(folder: Path, *arguments: object) -> Record:
+    """Call a function of ``PEERS``, and return its costs with what it reports."""
+    costs, line = run([PEERS, *arguments], folder)
+    return costs | dict(json.loads(line))
 
 
-def topic_coherence(device: str) -> float:
-    """Return the first student's NPMI in a small topic distillation."""
-    with tempfile.TemporaryDirectory() as out:
-        changes = [f"run.output_dir={out}", f"run.device={device}", "run.baselines=false"]
-        changes += ["seeds=[0]"]
-        finished = run_scenario(load_scenario(Path("topics-synthetic"), changes))
-        return next(iter(read_json(finished.seeds[0].result)["methods"].values()))["npmi"]
+def _seed_dir(folder: Path) -> Path:
+    (file,) = {file.resolve() for file in folder.glob("runs/*/*/0/result.json")}
+    return file.parent
 
 
-def verify(device: str) -> None:
-    """Compare training on a device with the CPU, and exit if a difference is too large."""
-    variants: list[Metrics] = [{"dtype": name} for name in ("float32", "bfloat16", "float16")]
-    variants.append({"gradient_checkpointing": True})
-    expected = train_and_predict("cpu")
-    checks = {str(v): (train_and_predict(device, **v) - expected, 0.05) for v in variants}
-    if device != "mps":
-        checks["determinism"] = train_and_predict(device) - train_and_predict(device), 0.0
-    checks["topic coherence"] = topic_coherence(device) - topic_coherence("cpu"), 0.05
-    for name, (difference, tolerance) in checks.items():
-        error = np.abs(difference).mean()
-        print(f"{name}: mean difference {error:.2g}, tolerance {tolerance}")
-        if not error <= tolerance:
-            raise SystemExit("Verification failed.")
-
-
-def throughput(transformer: Metrics, num_samples: int) -> Metrics:
-    """Measure teacher inference and student training throughput in samples per second."""
-    public = texts(num_samples)
-    label = np.arange(num_samples) % 4
-    metrics = {}
-    for precision in ("float32", "bfloat16"):
-        model = Transformer(**transformer, epochs=1, dtype=precision)
-
-        def fresh(model: Transformer = model) -> Classifier:
-            return model.build(4, seed=0, public_inputs=public, fit_inputs=public)
-
-        teacher, student = fresh(), fresh()
-        inputs = trainer.as_inputs(teacher, public)
-        loss = trainer.hard_label_loss(label)
-        inference = best_time(lambda: trainer.predict_proba(teacher, inputs))  # noqa: B023
-        epoch = best_time(lambda: trainer.fit(student, inputs, loss, model, seed=0))  # noqa: B023
-        metrics[f"teacher_samples_per_second_{precision}"] = num_samples / inference
-        metrics[f"student_samples_per_second_{precision}"] = num_samples / epoch
-    if torch.cuda.is_available():
-        metrics["memory_gb"] = torch.cuda.max_memory_allocated() / 1e9
-    return metrics
-
-
-def every_method(out: str, transformer: Metrics, num_samples: int) -> list[Metrics]:
-    """Measure the training time and student accuracy of each built-in method."""
-    methods = [{"name": name} for name in METHODS.built_in()]
-    finished = run_scenario(scenario(out, "methods", transformer, num_samples, methods))
-    result = read_json(finished.seeds[0].result)
-    seconds = result["seconds"]
-    return [
-        {"method": key, "seconds": seconds[f"distill {key}"], "accuracy": metrics["accuracy"]}
-        for key, metrics in result["methods"].items()
-        if f"distill {key}" in seconds
-    ]
-
-
-def time_ray_run(out: str, transformer: Metrics, num_samples: int, clients_per_gpu: int) -> Metrics:
-    """Time a complete Ray run with ``clients_per_gpu`` concurrent clients."""
-    begin = time.perf_counter()
-    gpus = 1 / clients_per_gpu if torch.cuda.is_available() else 0
-    run = {"backend": "ray", "resources": {"num_cpus": 1, "num_gpus": gpus}}
-    knot = [{"name": "knot"}]
-    finished = run_scenario(
-        scenario(out, f"gpu-{clients_per_gpu}", transformer, num_samples, knot, **run)
-    )
-    stages = read_json(finished.seeds[0].result)["seconds"]
-    return {
-        "clients_per_gpu": clients_per_gpu,
-        "seconds": time.perf_counter() - begin,
-        "stages": stages,
-    }
-
-
-def scenario(
-    out: str, name: str, transformer: Metrics, num_samples: int, methods: list[Metrics], **run: Any
-) -> Scenario:
-    """Build a scenario with transformer teachers and students on the synthetic moods corpus."""
-    return parse_scenario(
-        {
-            "name": name,
-            "data": {
-                "source": "generated:moods",
-                "max_samples": 4 * num_samples,
-                "transfer": {"from": "train", "max_samples": num_samples, "num_augmented": 0},
-            },
-            "labels": {"geometry": "coordinates"},
-            "clients": {"count": CLIENTS, "partition": {"by": "iid"}},
-            "teacher": {**transformer, "epochs": 2},
-            "student": {**transformer, "epochs": 2},
-            "method": methods,
-            "run": {"output_dir": out, **run},
-        }
-    )
+def contestants(
+    folder: Path, checkpoint: Path, changes: Sequence[str], baseline: Path | None
+) -> Iterator[tuple[str, Record]]:
+    """Yield the title and the measurements of each contestant, and finally those of prediction."""
+    changes = [*changes, f"teacher.name={checkpoint}", f"student.name={checkpoint}"]
+    run_peer(folder, "export", SCENARIO, *changes)  # This also warms the file cache.
+    accuracy = 0.0
+    for prefix, checkout in {"fedkd": ROOT, "baseline": baseline}.items():
+        for backend in ("inline", "ray") if checkout else ():
+            record = run_fedkd(folder / f"{prefix}-{backend}", changes, backend, checkout or ROOT)
+            accuracy = accuracy or record["accuracy"]
+            yield f"{prefix}, {backend}", record
+    yield "plain script", run_peer(folder, "plain", checkpoint)
+    yield "Flower's FedAvg", run_peer(folder, "flower", checkpoint, accuracy)
+    yield "prediction", run_peer(folder, "predict", _seed_dir(folder / "fedkd-inline") / "student")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--baseline", type=lambda text: Path(text).resolve())
+    parser.add_argument("--checkpoint", default=CHECKPOINT)
     parser.add_argument("--json", type=Path)
     parser.add_argument("--small", action="store_true")
     arguments = parser.parse_args()
-    if default_device().type == "cpu" and not arguments.small:
-        print("No GPU available; skipping the benchmark.")
+    device = "CPU"
+    if shutil.which(_SMI[0]):
+        device = subprocess.check_output([*_SMI, "--query-gpu=name,driver_version"], text=True)
+    elif not arguments.small:
+        print("There is no NVIDIA GPU, so only --small runs.")
         return
-    transformer, num_samples = (SMALL, 60) if arguments.small else (LARGE, 1000)
-    device = describe_device(default_device())
-    print(device)
-    verify(default_device().type)
-    result: Metrics = {
-        "device": device,
-        "throughput": throughput(transformer, 4 * num_samples),
-        "runs": [],
-    }
-    for name, value in result["throughput"].items():
-        print(f"{name}: {value:,.1f}")
-    print("\n| method | training time (s) | accuracy |")
-    print("| --- | ---: | ---: |")
-    with tempfile.TemporaryDirectory() as out:
-        result["methods"] = every_method(out, transformer, num_samples)
-    for row in result["methods"]:
-        print(f"| {row['method']} | {row['seconds']:.1f} | {row['accuracy']:.3f} |")
-    print("\n| clients per GPU | client time (s) | total time (s) |")
-    print("| ---: | ---: | ---: |")
-    for clients_per_gpu in CLIENTS_PER_GPU[:1] if arguments.small else CLIENTS_PER_GPU:
-        with tempfile.TemporaryDirectory() as out:
-            run = time_ray_run(out, transformer, num_samples, clients_per_gpu)
-        result["runs"].append(run)
-        print(
-            f"| {clients_per_gpu} | {run['stages']['clients']:.1f} | {run['seconds']:.1f} |",
-            flush=True,
-        )
+    results: Record = {"device": device.strip(), "cores": os.cpu_count()}
+    results |= {name: version(name) for name in LIBRARIES}
+    print(results)
+    checkpoint = resolve_model_dir(arguments.checkpoint).resolve()  # The processes are offline.
+    changes = () if arguments.small else FULL_SIZE
+    rows = []
+    with TemporaryDirectory() as folder:
+        for title, record in contestants(Path(folder), checkpoint, changes, arguments.baseline):
+            print(f"{title}: {record}", flush=True)
+            results[title] = record
+            if "accuracy" in record:
+                keys = ("wall_seconds", "gpu_busy", "accuracy", "nll")
+                rows.append([title, *(f"{record.get(key, 0):.3g}" for key in keys)])
+    print(format_table(["", "Seconds", "GPU busy", "Accuracy", "Log loss"], rows))
     if arguments.json:
-        arguments.json.write_text(json.dumps(result, indent=1) + "\n")
+        arguments.json.write_text(json.dumps(results, indent=1) + "\n")
 
 
 if __name__ == "__main__":
