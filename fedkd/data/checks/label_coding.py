@@ -168,5 +168,7 @@ def _is_recoded(own: Names, usual: Names, connected: set[str]) -> bool:
         return False
     if all_numeric(own) and all_numeric(usual):
         shifts = {float(one) - float(other) for one, other in zip(own, usual, strict=True)}
+        if shifts in ({len(own)}, {-len(own)}) and not set(own) & set(usual):
+            return False  # One range continues the other, as the digits 5 to 9 do after 0 to 4.
         return len(own) == 2 or len(shifts) == 1  # such as -1/1 for 0/1, or counting from 1
     return connected.isdisjoint(usual)

@@ -119,6 +119,14 @@ def run_calibrate(student, files):
     return range(sum(result.num_samples for result in results))
 
 
+def test_calibrate_reads_a_class_in_each_of_its_letter_cases(students, tmp_path):
+    labels = [LABELS[0], LABELS[0].upper(), LABELS[1]] * 10
+    rows = pd.DataFrame({"text": [f"text {n}" for n in range(30)], "label": labels})
+    rows.to_csv(file := tmp_path / "cases.csv", index=False)
+    result, _ = calibrate_student(students / "text", str(file), tmp_path / "calibrated")
+    assert result.num_samples == 30
+
+
 def read_transfer(files, kind):
     return load_unlabeled(files, DataConfig(source=files, input_type=kind))[0]
 

@@ -41,6 +41,12 @@ def test_arrays_and_images_keep_the_order_of_their_classes(dry_fit, form, labels
     assert (scenario.labels.geometry, scenario.labels.values) == ("ordinal", values)
 
 
+def test_sites_may_divide_a_range_of_classes_between_them(dry_fit):
+    labels = np.arange(SIZE) // 12
+    scenario, _ = dry_fit(halves(FORMS["arrays"], labels), public=FORMS["arrays"][:20])
+    assert scenario.labels.geometry == "onehot" and not scenario.labels.bins
+
+
 def test_a_quantity_beside_arrays_is_binned_without_its_codes(dry_fit):
     target = np.where(GRADE, RNG.uniform(0, 10, SIZE), 99)
     scenario, _ = dry_fit(halves(FORMS["arrays"], target), public=FORMS["arrays"][:20])
