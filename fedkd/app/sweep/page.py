@@ -67,6 +67,7 @@ def _wording(curves: PrivacyCurves | GridCurves) -> _Wording:
 
 def print_sweep_table(results: SweepResults) -> None:
     """Print any algorithms of each trial, the plotted numbers, and the path of the figure."""
+    print_notes(*filter(None, [results.upper_bound]))
     if results.comparisons:
         groups = {results.trial(n).name: c.rows for n, c in results.comparisons.items()}
         print(format_comparison(groups))
@@ -95,7 +96,7 @@ def write_sweep_page(results: SweepResults) -> Path:
         title=results.scenario,
         kind="sweep",
         opening=_write_figure(curves, results.folder, wording) if curves else "",
-        lead=[wording.description],
+        lead=[wording.description, *filter(None, [results.upper_bound])],
         notes=wording.notes,
         curves=curves,
         tables=_tables(curves, wording.corner) if curves else {},

@@ -11,6 +11,7 @@ from typing import Any
 import pandas as pd
 from matplotlib.figure import Figure
 
+from fedkd._utils.files import read_json_or_none
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY
 from fedkd.app.report.algorithm_table import table_to_dict
 from fedkd.app.report.history import history_frame, load_history
@@ -24,6 +25,7 @@ from fedkd.app.sweep.points import Trial
 from fedkd.app.sweep.trial_scores import TrialResult
 from fedkd.errors import ArgumentError
 from fedkd.results.formatting import shorten
+from fedkd.results.seed_warnings import find_upper_bound
 
 _MAX_TITLE_LENGTH = 36
 
@@ -67,6 +69,14 @@ class SweepResults:
         return self.folder / "report.html"
 
     @property
+    def upper_bound(self) -> str:
+        """Why any trial's scores are only upper bounds on the quality, or "" if all are fair."""
+        folders = (folder for entry in self.trials for folder in entry.trial.folders)
+        manifests = (read_json_or_none(folder.manifest) or {} for folder in folders)
+        reasons = (find_upper_bound(values.get("warning_codes", {})) for values in manifests)
+        return next(filter(None, reasons), "")
+
+    @property
     def table(self) -> pd.DataFrame:
         """Mean test scores: a row per model and trial, or per model and epsilon if that varies.
 
@@ -74,6 +84,10 @@ class SweepResults:
         A column ``note`` marks any LELP row whose student is that of ``kd``.
         If the trials compare algorithms, the rows and columns are those of each run's ``table``.
         """
+        table = self._tabulate()
+        return table.rename_axis(columns="upper bound") if self.upper_bound else table
+
+    def _tabulate(self) -> pd.DataFrame:
         if self.curves:
             return self.curves.to_frame()
         if self.comparisons:

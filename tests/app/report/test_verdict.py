@@ -83,7 +83,8 @@ def test_deployed_site_shows_its_verdict_without_samples_of_the_new_classes(tmp_
     opening, own = site_headline(summarize(north=site(0, pooled=False)))
     assert re.findall(r"\d+", opening) == ["4", "2"] and figures(own)[:3] == [1.0, 0.8, 1.0]
     (model := tmp_path / "models" / "job-0").mkdir(parents=True)
-    (tmp_path / "model").symlink_to(model)
+    for link in ("model", "student"):
+        (tmp_path / link).symlink_to(model)
     write_text(verdict_file(model), own)
     assert [line.endswith(own) for line in _describe_gain(tmp_path)] == [True]
 

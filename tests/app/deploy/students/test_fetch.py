@@ -13,8 +13,14 @@ from fedkd.app.cli.app import app
 from fedkd.app.deploy import node
 from fedkd.app.deploy.approval.data_version import refresh_data
 from fedkd.app.deploy.approval.decisions import reject_job
+from fedkd.app.deploy.status import read_status
 from fedkd.app.deploy.students import fetch, listing
-from fedkd.app.deploy.students.personalize import find_client, personalize_client, save_client_model
+from fedkd.app.deploy.students.personalize import (
+    describe_gain,
+    find_client,
+    personalize_client,
+    save_client_model,
+)
 from fedkd.data.bins import Bins
 from fedkd.data.samples import Samples
 from fedkd.errors import DataError, DeployError, ModelError, ReleaseError
@@ -99,7 +105,9 @@ def test_client_saves_its_own_model_for_free_until_its_data_is_refreshed(client,
     save_client_model(client, student)
     assert (client / "state/ledger.jsonl").read_bytes() == ledger
     assert (client / "model").stat().st_mode & 0o077 == 0
-    expected, _ = personalize_client(find_client(client, None, None), client / "again")
+    expected, comparison = personalize_client(find_client(client, None, None), client / "again")
+    verdict = describe_gain(comparison, expected.class_names)
+    assert f"student {student.name}: {verdict}" in read_status(client).notes
     rows = patients(200, 50)
     probs = fedkd.load_student(client / "model").predict_proba(rows)
     assert probs == pytest.approx(expected.predict_proba(rows), abs=1e-5)
