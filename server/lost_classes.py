@@ -7,6 +7,7 @@ replied lack one. A secure sum shows that too late, since nobody can join it onc
 from collections.abc import Collection, Sequence
 from itertools import compress
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -14,7 +15,6 @@ from fedkd._utils.arrays import BoolArray
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.data.samples import format_truncated
 from fedkd.data.split.server_data import ServerDataset
-from fedkd.data.types.base import Inputs
 from fedkd.errors import QuorumError
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.serialization import drop_lost_classes, read_lost_classes, read_metadata
@@ -70,7 +70,7 @@ def _server_classes(context: RunContext) -> BoolArray:
 def report_lost_classes(
     context: RunContext,
     students: Sequence[Path],
-    queries: Inputs,
+    queries: Sequence[Any],
     teachers: Ensemble,
     is_counted: BoolArray,
 ) -> None:

@@ -81,6 +81,7 @@ class Worker:
         """Start the worker for the client's state directory ``data``."""
         self._data = str(data)
         self._base_memory: float | None = None
+        self._teacher_stamp: list[int] = []
         self._start()
 
     def handle(self, message: Message, node: int, config: UserConfig) -> Message:
@@ -111,7 +112,7 @@ class Worker:
         self._process, self._pipe = _fork("clients", handle_requests, self._data)
         self._expires = time.monotonic() + MAX_LIFETIME_SECONDS
         self._base_memory = None
-        self._teacher_stamp: list[int] = []
+        self._teacher_stamp = []
 
     def _stamp_teacher(self, config: UserConfig) -> list[int]:
         """Return the stamp of a request's pretrained teacher, or [] if it will not load one."""
