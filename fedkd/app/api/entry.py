@@ -113,7 +113,7 @@ def fit(
             holds out no test set, and every score is out-of-fold. A ``group`` stays in one fold.
             ``epsilon`` covers that student alone, not the folds.
         n_jobs: The number of CPU cores to use, or -1 for all. With 1, no worker process starts. The
-            default is all of them, or one per GPU for deep models. It is 1 for your own code and
+            default is all of them, or as many as fit on the GPUs. It is 1 for your own code and
             for deep models on the CPU. It can only change the rounding of large models.
         overrides: Scenario keys to change, as in :func:`run`, such as ``{"seeds": [0, 1, 2]}``.
         fresh: Whether to train everything again, in a new directory, as in :func:`run`.
