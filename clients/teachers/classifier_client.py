@@ -111,14 +111,14 @@ class ClassifierClient:
         model = parse_teacher(self.client.config.teacher, "teacher")
         return saved_classifier.load_trained(self.client.round_dir / "teacher", model, cache_dir)
 
-    def predict(self, inputs: Sequence[Any]) -> Float64Array:
+    def predict(self, inputs: Sequence[Any], *, private: bool = False) -> Float64Array:
         """Return class probabilities or PATE vote fractions, shape (num_samples, num_classes).
 
-        An all-zero row marks a missing prediction.
+        An all-zero row marks a missing prediction, as a function gives for ``private`` samples.
         """
         pretrained = get_pretrained_teacher(self.client)
         if pretrained is not None:
-            return predict_pretrained(self.client, pretrained, inputs)
+            return predict_pretrained(self.client, pretrained, inputs, private=private)
         self.train()
         with single_thread():
             mechanism = get_mechanism(self.client.policy)
@@ -231,12 +231,8 @@ class ClassifierClient:
     def _find_classes(self) -> GenericArray:
         """Mark a pretrained teacher's outputs, or the classes that enough of the people have."""
         client = self.client
-        if (pretrained := get_pretrained_teacher(client)) is not None:
-            inputs = client.public_inputs("transfer")
-            with single_thread():
-                has_class = pretrained.find_classes(inputs, client.config.class_names)
-            # A function that returns dicts may leave out unlikely classes.
-            return np.asarray(has_class | self.probabilities().any(axis=0), np.uint8)
+        if get_pretrained_teacher(client) is not None:
+            return np.asarray(self.probabilities().any(axis=0), np.uint8)
         data = client.load_private_data("private")
         people = data.group or range(len(data))
         labels = [label for label, _ in set(zip(data.label.tolist(), people, strict=True))]
@@ -305,7 +301,7 @@ class ClassifierClient:
         if not inputs:
             return np.zeros((len(inputs), len(self.client.config.class_names)))
         if pretrained is not None:
-            return predict_pretrained(self.client, pretrained, inputs)
+            return predict_pretrained(self.client, pretrained, inputs, private=True)
         with single_thread():
             return trainer.predict_proba(self.teacher(private_inputs=True), inputs)
 
@@ -384,7 +380,10 @@ class ClassifierClient:
     def _probabilities(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return predictions of shape (num_samples, num_classes), cached under ``name``."""
         dtype = probability_dtype(self.client.config.encoding)
-        return self._cached(f"{name}-{dtype}", lambda: self.predict(inputs).astype(dtype))
+        # A simulation's test set consists of the sites' own rows.
+        private = name.startswith("test-") and not self.client.config.deployed
+        predict = partial(self.predict, inputs, private=private)
+        return self._cached(f"{name}-{dtype}", lambda: predict().astype(dtype))
 
     def _log_odds(self, name: str, inputs: Sequence[Any]) -> GenericArray:
         """Return cached open-set odds as logarithms, which float16 can represent."""

@@ -13,7 +13,8 @@ from fedkd.errors import ReleaseError
 from fedkd.federation.privacy.allow_list import PRETRAINED_EMBEDDINGS
 from fedkd.federation.privacy.policy import check_teacher
 from fedkd.federation.protocol.messages import Metrics
-from fedkd.models import parse_teacher
+from fedkd.federation.site_teacher import site_teacher
+from fedkd.models import is_pretrained
 from fedkd.models.determinism import single_thread
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
@@ -28,11 +29,10 @@ def get_pretrained_teacher(client: Client) -> PretrainedTeacher | None:
 
     Raises :class:`~fedkd.errors.PolicyError` if the privacy mechanism would have to train it.
     """
-    teacher = parse_teacher(client.config.teacher, "teacher")
-    if not isinstance(teacher, PretrainedTeacher):
+    if not is_pretrained(client.config.teacher.model):
         return None
     check_teacher(client.policy, client.config.teacher)
-    return teacher.with_table(client.config.class_table)
+    return site_teacher(client.folder, client.config, client.cache_dir)
 
 
 def hidden_layers_error(client: Client) -> ReleaseError:
@@ -47,14 +47,16 @@ def hidden_layers_error(client: Client) -> ReleaseError:
 
 
 def predict_pretrained(
-    client: Client, teacher: PretrainedTeacher, inputs: Sequence[Any]
+    client: Client, teacher: PretrainedTeacher, inputs: Sequence[Any], *, private: bool
 ) -> Float64Array:
     """Return probabilities (num_samples, num_classes), with zero rows for missing predictions.
 
+    A teacher that may be an outside service has none for ``private`` samples.
     Logs the number of predictions and the mean probability mass on unmapped classes locally.
     """
     with single_thread():
-        probs, mapped_mass = query_teacher(teacher, inputs, client.config.class_names)
+        names = client.config.class_names
+        probs, mapped_mass = query_teacher(teacher, inputs, names, private=private)
     valid = mapped_mass > 0
     dropped = float(1 - mapped_mass[valid].mean()) if valid.any() else 0.0
     stats = {"num_samples": len(inputs), "num_predicted": int(valid.sum())}

@@ -24,14 +24,18 @@ class Session:
 
     Attributes:
         arguments: The name of the argument that each snapshot was saved from, by its path.
+        tables: The user's own DataFrame of each of its splits, and whether they named the columns.
+        answers: The stores of what teacher functions have answered, by function and version.
         version: The ``run.code_version`` that this command uses if it needs one and none is stated.
     """
 
-    functions: dict[str, Callable[..., Any]] = field(default_factory=dict)
+    functions: dict[str, Any] = field(default_factory=dict)
     modules: RunFunctions = field(default_factory=RunFunctions)
     classes: dict[str, type] = field(default_factory=dict)
     partition: Callable[..., Any] | None = None
     arguments: dict[str, str] = field(default_factory=dict)
+    tables: dict[str, dict[str, tuple[Any, bool]]] = field(default_factory=dict)
+    answers: dict[str, Any] = field(default_factory=dict)
     version: str = field(default_factory=draw_version)
 
 

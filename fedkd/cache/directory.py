@@ -7,6 +7,7 @@ from fedkd._utils.file_access import check_access
 from fedkd._utils.permissions import is_private_dir, make_private_dir, make_private_store
 
 SUBDIRECTORIES = (
+    "answers",
     "baselines",
     "embeddings",
     "encoders",

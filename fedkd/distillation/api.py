@@ -44,7 +44,7 @@ from fedkd.distillation.inputs import (
     typed_samples,
 )
 from fedkd.distillation.options import FollowUp, label_space, local_follow_up, parse_method
-from fedkd.distillation.querying import query_teachers
+from fedkd.distillation.querying import query_teachers, user_samples
 from fedkd.distillation.students import parse_student
 from fedkd.distillation.teachers import (
     by_teacher,
@@ -134,6 +134,7 @@ def distill(
     epochs: int | None = None,
     learning_rate: float | None = None,
     batch_size: int | None = None,
+    code_version: str | None = None,
     seed: int = 0,
     device: str | torch.device | None = None,
     progress: bool = True,
@@ -147,11 +148,10 @@ def distill(
 
     Args:
         teachers: One teacher, a list or dict of them, or probabilities of shape (num_samples,
-            num_teachers, num_classes). A teacher is an array or DataFrame of probabilities, a
-            function that returns one, a scikit-learn classifier, a module that returns logits, a
-            fedkd student, a Transformers pipeline (also zero-shot), a PEFT or SetFit model, or a
-            Hugging Face Hub ID or model directory. Its classes are matched by name. Only a bare
-            array, given or returned, is read in the order of ``class_names``.
+            num_teachers, num_classes). A teacher is a trained model, its file, directory or
+            Hugging Face Hub ID, a function, or the answers that one has given; see "Pretrained
+            teachers" in the manual. Its classes are matched by name. Only a bare array, given or
+            returned, is read in the order of ``class_names``.
         transfer: A list of texts, text pairs or images, an array or tensor, a DataFrame or Dataset,
             or the result of ``augment``.
         student: A built-in model type, a module that returns logits and is trained in place, or a
@@ -192,6 +192,8 @@ def distill(
         learning_rate: Initial learning rate. Training defaults depend on the student.
         batch_size: Number of samples per optimizer step. Your own modules, whether student or
             teachers, also predict at most this many at once.
+        code_version: Keep each answer of a teacher function in the cache under this version, and
+            reuse it. Without one, a failed call keeps its answers, and names their version.
         seed: Seed of shuffling, dropout and a built-in student's initial weights.
         device: Device to train a module or ``transformer`` on. Other students train on the CPU.
             Your module then returns to the device that it came from.
@@ -204,7 +206,7 @@ def distill(
         training.
 
     Raises:
-        ValueError: If shapes or classes mismatch, a teacher's outputs are not probabilities, the
+        ValueError: If shapes or classes mismatch, a teacher's outputs are no classes, the
             input column is missing, or an option is invalid or does not apply to ``method``.
         TypeError: If a teacher, the transfer set or the student has an unsupported type.
         ModelError: If a pretrained model cannot be loaded.
@@ -253,13 +255,14 @@ def distill(
     with fork_rng(seed, None if device is None else torch.device(device)), show_progress(progress):
         classes, probs, coverage = query_teachers(
             teachers,
-            inputs,
+            user_samples(transfer, inputs, columns),
             transfer,
             class_names=class_names,
             label_maps=label_maps or {},
             order_matters=cost is not None,
             batch_size=config.batch_size,
             num_generated=num_generated,
+            code_version=code_version,
         )
         limitations = method.limitations(
             num_classes=len(classes),
@@ -377,16 +380,20 @@ def _build_ensemble(
     """Align and validate the arguments that describe the teachers.
 
     Args:
-        probs: Probabilities, shape (num_samples, num_teachers, num_classes).
+        probs: Probabilities, shape (num_samples, num_teachers, num_classes). Zeros are no answer.
         arrays: The arguments of ``as_ensemble``, and ``class_prior``.
         teachers: The teachers' names.
         classes: The classes' names, or their number.
     """
+    has_answer = probs.any(axis=2)
+    if not has_answer.all():
+        probs = np.where(has_answer[..., None], probs, np.float32(1 / probs.shape[2]))
     bias = align("bias", arrays["bias"], teachers, classes, match="subset")
     counts = align("class_counts", arrays["class_counts"], teachers, classes, match="subset")
     ensemble = as_ensemble(
         probs, sizes=arrays["sizes"], odds=arrays["odds"], bias=bias, class_counts=counts
     )
+    ensemble = ensemble if has_answer.all() else replace(ensemble, mask=has_answer.T)
     prior = align("class_prior", arrays["class_prior"], classes)
     if prior is None:
         return ensemble

@@ -72,7 +72,8 @@ def test_soft_labels_function_matches_targets_of_a_full_run(aggregation, tmp_pat
         PROBS,
         [PROBS.tolist(), torch.tensor(PROBS, requires_grad=True), pd.DataFrame(PROBS)],
         np.stack([PROBS, PROBS], axis=1),
-        {"a": FRAME[NAMES[::-1]], "b": lambda _: FRAME[NAMES[::-1]].to_dict("records")},
+        {"a": FRAME[NAMES[::-1]], "b": FRAME[NAMES[::-1]].to_dict("records")},
+        np.log(PROBS) + 1,
     ],
 )
 def test_distill_treats_all_teacher_probability_formats_equivalently(teachers):
@@ -326,12 +327,11 @@ def test_augmented_table_keeps_its_values_and_dtypes():
     ("key", "arguments"),
     [
         ("teachers", {"teachers": []}),
-        ("teachers[0]", {"teachers": np.log(PROBS)}),
+        ("teachers[0]", {"teachers": PROBS * np.inf}),
         ("teachers[0]", {"teachers": PROBS * np.nan}),
         ("teachers[0]", {"teachers": np.stack([PROBS, PROBS])}),
         ("teachers[0]", {"teachers": lambda _: Y}),
         ("teachers[0]", {"teachers": object()}),
-        ("teachers[0]", {"teachers": network().append(nn.Softmax(1))}),
         ("label_maps[0]", {"teachers": FRAME, "class_names": ["low", "mid", "top"]}),
         ("teachers[0]", {"teachers": FRAME[::-1], "transfer": pd.Series(TEXTS)}),
         ("teachers[1]", {"teachers": [PROBS, np.full((120, 2), 0.5)]}),

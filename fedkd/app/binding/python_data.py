@@ -111,6 +111,8 @@ def bind_data(values: Table) -> None:
         source = site.source if "source" in vars(site) else replace(site, columns=used).source
         spec = save_source(source, root, used)
         current_session().arguments[spec] = site.key
+        has_names = site.unnamed_shape is None
+        current_session().tables[spec] = {s: (t, has_names) for s, t in site.given.items()}
         return spec
 
     if isinstance(schema, DataSchema):

@@ -68,11 +68,7 @@ def open_scenario(
             yield with_version(scenario)[0]
         except ModelError as error:
             if session.functions and error.code in ("invalid_predictions", "not_normalized"):
-                hint = "A teacher function maps samples to probabilities. A function that builds "
-                hint += "a module instead can only require `num_classes` and `num_features`."
-                raise ArgumentError(
-                    f"$key is invalid. {error}", key="teacher", hint=hint
-                ) from error
+                raise ArgumentError(f"$key is invalid. {error}", key="teacher") from error
             raise
         except DataError as error:
             origins = " ".join(f"{leaf.file} {leaf.message}" for leaf in error.flatten())

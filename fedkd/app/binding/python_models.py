@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torch import nn
+from torch.fx import GraphModule
 
 from fedkd._utils.random_state import own_random_state
 from fedkd._utils.session import SESSION_MODULE, Session
@@ -26,16 +27,19 @@ from fedkd._utils.user_code import (
     serialize,
     short_name,
 )
-from fedkd.app.binding.column_layouts import merge_layouts, read_layouts
+from fedkd.app.binding.column_layouts import read_layouts
 from fedkd.app.scenario.config import AnyScenario, Scenario
 from fedkd.cache.keys import digest
+from fedkd.data.objects.conversion import GROUPS
 from fedkd.data.split.partition import client_name
 from fedkd.errors import ArgumentError, ArgumentTypeError, ScenarioError
 from fedkd.models import MODELS
 from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
+from fedkd.models.teachers.brought import can_answer
 from fedkd.models.teachers.text_classifier import is_text_adapter
+from fedkd.models.teachers.user_tables import merge_layouts
 
 Table = dict[str, Any]
 TAG_LENGTH = 12
@@ -109,21 +113,23 @@ def _model_table(value: Any, key: str) -> Any:
             hint="Pass `{'model': 'encoder', 'name': DIRECTORY_OR_HUB_ID}` to train a head on it. "
             "Use 'transformer' to fine-tune it, or 'backbone' for images.",
         )
-    if isinstance(model, nn.Module) and not (is_student or is_text_adapter(model)):
+    is_trained = isinstance(model, GraphModule) or is_text_adapter(model) or hasattr(model, "fit")
+    if isinstance(model, nn.Module) and not (is_student or is_trained):
         raise ArgumentTypeError(
             "$key is an nn.Module, which could be trained already or still to be trained.",
             key=key,
-            hint="To train it, pass its class or `lambda: module`. To use it as it is, pass a "
-            "function from samples to probabilities or, for a Transformers model, its pipeline.",
+            hint="To train it, pass its class or `lambda: module`. To use it as it is, pass "
+            "`{'function': module}` or, for a Transformers model, its pipeline.",
         )
     if _is_estimator(model) and (is_student or not _is_fitted(model)):
         return table | _estimator_table(model, table, key if is_student else f"{key}.estimator")
     if _is_estimator(table.get("estimator")):
         return table | _estimator_table(table["estimator"], table, f"{key}.estimator")
-    if callable(model) and (is_student or _is_factory(model)):
+    is_ready = isinstance(model, nn.Module) or hasattr(model, "predict_proba")
+    if callable(model) and (is_student or (not is_ready and _is_factory(model))):
         return table | {"model": "module", "factory": model}
-    if callable(function := getattr(model, "predict_proba", model)):
-        return table | {"model": "callable", "function": function}
+    if can_answer(model):
+        return table | {"model": "callable", "function": model}
     return table if isinstance(model, str) else value
 
 
@@ -192,13 +198,15 @@ def model_tables(values: Table) -> Iterator[tuple[str, Table]]:
 def bind_teachers(values: Table, session: Session, suffix: str = "") -> None:
     """Replace the teacher functions that exist only in memory with names that end in ``suffix``."""
     tables = [table for key, table in model_tables(values) if key != "student"]
+    names: dict[int, str] = {}  # Sites with one function share its answers.
     for index, table in enumerate(tables):
         function = table.get("function")
         if isinstance(function, str) and function.startswith("__main__:"):
             function = getattr(sys.modules["__main__"], function.partition(":")[2], None)
-        if callable(function):
-            named = type(function.__self__) if inspect.ismethod(function) else function
-            name = re.sub(r"\W", "", f"{getattr(named, '__name__', 'teacher')}_{index}{suffix}")
+        if can_answer(function):
+            named = function.__self__ if inspect.ismethod(function) else function
+            title = getattr(named, "__name__", type(named).__name__)
+            name = names.setdefault(id(function), re.sub(r"\W", "", f"{title}_{index}{suffix}"))
             session.functions[name] = function
             table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
 
@@ -299,7 +307,7 @@ def bind_modules(
 def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool:
     """Tell the user's estimators the columns and dtypes of their tables; return whether any exist.
 
-    Clients only keep the parsed input columns, but a pipeline may select by position or dtype.
+    Clients only keep the parsed input columns, but a pipeline may select by heading or dtype.
     The layout becomes part of the estimator's tag in ``values``.
     """
     tables = [t for _, t in model_tables(values) if str(t.get("estimator")) in session.modules]
@@ -313,7 +321,7 @@ def bind_layouts(values: Table, scenario: AnyScenario, session: Session) -> bool
     for table in tables:
         clients = set(table.get("clients", ()) if scenario.clients.partition.by == "source" else ())
         own = [layouts[s] for i, s in enumerate(layouts) if clients & {i, client_name(s)}]
-        layout = merge_layouts(own or list(layouts.values()), scenario.data.label_column)
+        layout = merge_layouts(own or list(layouts.values()), [scenario.data.label_column, GROUPS])
         name = table["estimator"]
         reference = f"{name}-{digest(layout)[:TAG_LENGTH]}"
         factory = FactoryWithLayout(session.modules[name], layout)

@@ -9,7 +9,6 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import chdir
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -54,6 +53,7 @@ from fedkd.federation.privacy.policy import POLICY_FILE, read_client_policy
 from fedkd.federation.privacy.secure_aggregation.shared_noise import planned_sharing
 from fedkd.federation.protocol.job import Job
 from fedkd.models import filter_settings, is_pretrained
+from fedkd.models.teachers.base import PREVIEW
 from fedkd.text import sanitize
 
 Table = dict[str, Any]
@@ -166,8 +166,8 @@ def set_up_client(
             (folder / path).symlink_to(path.absolute())
     check_setup(folder, load_settings(folder), read_client_policy(folder))
     plan = _plan_job(folder, job, choices)
-    with chdir(folder):
-        plan.notes += plan.seeds[0].setup.check_teacher()
+    with PREVIEW.set(True):
+        plan.notes += plan.check_teacher(plan.seeds[0])[1]
     settings = list(describe_changes(job, None))
     releases = [*describe_plan(plan), *describe_combinations(plan)]
     releases += [line for line in check_models_on_private_data(plan) if line not in releases]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeGuard
 
 from fedkd._utils.user_code import short_name
 from fedkd.aggregation.weights import WEIGHTINGS
+from fedkd.app.prepare.brought_sites import bind_sites
 from fedkd.app.prepare.coverage_check import check_federation
 from fedkd.app.prepare.fairness import keep_fair_tests
 from fedkd.app.prepare.folds import assign_client_folds
@@ -35,7 +36,6 @@ from fedkd.app.prepare.parent_overlap import (
     record_overlap,
 )
 from fedkd.app.prepare.pretrained_checks import (
-    check_class_order,
     check_pretrained_clients,
     check_server_model,
 )
@@ -80,6 +80,7 @@ from fedkd.models.teachers.base import (
     longest_samples,
     model_errors,
 )
+from fedkd.models.teachers.site import BroughtSite
 from fedkd.students.label_spaces import build_label_spaces
 from fedkd.transport.ground_cost import LabelSpace
 
@@ -108,7 +109,7 @@ class ClassificationData:
     parent: SavedParent | None = None
 
     def write_task_files(self, folder: RunDirectory) -> None:
-        """Write the policies, and any parent and server data."""
+        """Write the policies, what brought teachers need, and any parent and server data."""
         if self.parent is not None:
             self.parent.copy_to(folder)
             record_overlap(self.parent, self.federation.clients, folder)
@@ -116,6 +117,8 @@ class ClassificationData:
         for index, client in enumerate(self.federation.clients):
             if client.name in self.policies.policies:
                 write_policy(folder.client(index), self.policies.policies[client.name])
+            if site := self.federation.brought.get(client.name):
+                site.write(folder.client(index), folder.public)
         server = self.federation.server
         if server is not None:
             server.write(folder.server)
@@ -254,7 +257,7 @@ def build_federation(
             privacy=scenario.plan.privacy,
             num_classes=num_classes,
             quorum=scenario.clients.quorum or len(names),
-            samples=longest_samples(inputs),
+            samples=longest_samples(federation.transfer.inputs),
         )
     trainable = {i: t for i, t in enumerate(teachers) if isinstance(t, TrainableModel)}
     models = dict.fromkeys(trainable.values(), "teacher")
@@ -271,17 +274,9 @@ def build_federation(
     notes += _check_models(models, inputs, num_classes, private, _existing_cache(scenario))
     if scenario.plan.algorithm.replaces_head:
         _check_heads(dict.fromkeys(trainable.values()), longest_samples(inputs), num_classes)
-    for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
-        estimator.check_inputs(inputs, "teacher.model")
-        with rescope_error_key("model", "teacher"):
-            estimator.check_files()
-    if any(isinstance(teacher, EstimatorModel) for teacher in teachers):
-        from fedkd.app.prepare.estimator_checks import (  # noqa: PLC0415  # imports scikit-learn
-            check_own_estimators,
-        )
-
-        notes += dict.fromkeys(check_own_estimators(scenario, federation, teachers))
-    notes += _check_pretrained(scenario, federation, teachers)
+    notes += _check_estimators(scenario, federation, teachers, inputs)
+    brought, found = _check_pretrained(scenario, federation, teachers)
+    notes += found
     notes += check_synthetic_texts(scenario, inputs)
     has_server_teacher = scenario.server is not None and scenario.server.use_as_teacher
     num_teachers = (len(names) if scenario.plan.has_teachers else 1) + has_server_teacher
@@ -295,7 +290,7 @@ def build_federation(
             has_hidden_layer=student.has_hidden_layer,
         )
     coverage = check_federation(scenario, federation, teachers, student)
-    checked = replace(federation, warnings=(*federation.warnings, *notes))
+    checked = replace(federation, warnings=(*federation.warnings, *notes), brought=brought)
     return _with_signal_to_noise(scenario, checked).with_coverage(coverage)
 
 
@@ -540,10 +535,27 @@ def _smoke_test(
     return _smoke_tests[key]
 
 
+def _check_estimators(
+    scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig], inputs: Inputs
+) -> list[str]:
+    """Check the teachers that are scikit-learn estimators, and return any warnings."""
+    for estimator in {repr(t): t for t in teachers if isinstance(t, EstimatorModel)}.values():
+        estimator.check_inputs(inputs, "teacher.model")
+        with rescope_error_key("model", "teacher"):
+            estimator.check_files()
+    if not any(isinstance(teacher, EstimatorModel) for teacher in teachers):
+        return []
+    from fedkd.app.prepare.estimator_checks import (  # noqa: PLC0415  # imports scikit-learn
+        check_own_estimators,
+    )
+
+    return list(dict.fromkeys(check_own_estimators(scenario, federation, teachers)))
+
+
 def _check_pretrained(
     scenario: Scenario, federation: FederatedData, teachers: Sequence[ModelConfig]
-) -> list[Notice]:
-    """Check the sizes and predictions of the pretrained teachers, and return any warnings."""
+) -> tuple[dict[str, BroughtSite], list[Notice]]:
+    """Check the pretrained teachers; return what they need at their sites, and any warnings."""
     pretrained = [teacher for teacher in teachers if isinstance(teacher, PretrainedTeacher)]
     secagg = scenario.plan.secure_sum
     by_size = secagg is not None and WEIGHTINGS[secagg.weighting.weights].uses_sizes
@@ -553,33 +565,5 @@ def _check_pretrained(
             key="teacher.num_train_samples",
         )
     notes = check_pretrained_clients(scenario, federation, teachers)
-    for index, (model, client) in enumerate(zip(teachers, federation.clients, strict=True)):
-        if isinstance(model, PretrainedTeacher):
-            teacher = model.with_table(federation.class_table)
-            table = scenario.plan.teacher.table_key(index, client.name)
-            with rescope_error_key("teacher", table):
-                check_pretrained_teacher(
-                    teacher, federation.transfer.inputs, federation.class_names
-                )
-            if scenario.plan.has_client_data:
-                names = federation.class_names
-                notes += check_class_order(teacher, client.name, client.train, names, table)
-    return notes
-
-
-def check_pretrained_teacher(
-    teacher: PretrainedTeacher, transfer: Inputs, class_names: tuple[str, ...]
-) -> None:
-    """Check that a pretrained teacher can predict the transfer set.
-
-    Args:
-        teacher: The teacher's configuration.
-        transfer: The transfer set.
-        class_names: Names of the federation's classes, in order.
-
-    Raises:
-        FedkdError: If the teacher fails.
-    """
-    teacher.check_inputs(transfer, "teacher.model")
-    with rescope_error_key("model", "teacher"), model_errors(teacher):
-        teacher.check(transfer, class_names)
+    sites, found = bind_sites(scenario, federation, teachers)
+    return sites, [*notes, *found]

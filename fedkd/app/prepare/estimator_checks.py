@@ -97,11 +97,14 @@ def check_selection(
 
 def _check_transformer(own: OwnEstimator, transformer: ColumnTransformer, rows: TableRows) -> None:
     """Refuse a selection of columns that are not inputs, or of dtypes that are not known."""
-    frame = own.describe_rows(rows).to_frame(rows)
+    given = own.describe_rows(rows)
+    frame = given.to_frame(rows).rename(columns=given.headings)
+    own_names = {heading: name for name, heading in given.headings.items()}
     selections = []
     for _, step, selector in transformer.transformers:
         try:
             names = selected_names(selector(frame) if callable(selector) else selector, [*frame])
+            names = [own_names.get(name, name) for name in names]
             unavailable = [name for name in names if name not in rows.columns]
             is_available = not unavailable or callable(selector) or step == "drop"
         except LookupError:
@@ -117,7 +120,7 @@ def _check_transformer(own: OwnEstimator, transformer: ColumnTransformer, rows: 
         lost = [name for name in lost if name in rows.categorical]
     pairs = zip(selectors(transformer), selections, strict=True)
     finds_nothing = any(callable(selector) and not names for selector, names in pairs)
-    if finds_nothing and not all(map(own.layout.get, lost)):
+    if finds_nothing and not all(name in own.layout and own.layout[name].dtype for name in lost):
         message = "$key is $value, in which a column selector finds nothing, and none finds "
         hint = "The dtypes of a file are not known. Select the columns by name."
         raise own.error(f"{message}{format_truncated(lost)}.", hint, "unknown_dtypes")

@@ -5,11 +5,9 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-import numpy as np
-
 from fedkd.app.prepare.forecast.privacy_units import count_people
 from fedkd.app.scenario.config import Scenario
-from fedkd.data.samples import Samples, format_truncated
+from fedkd.data.samples import format_truncated
 from fedkd.data.server_config import ServerConfig
 from fedkd.data.split.federated_data import FederatedData
 from fedkd.errors import ModelError, Notice, rescope_error_key
@@ -17,12 +15,9 @@ from fedkd.federation.releases import EVALUATION
 from fedkd.models import ModelConfig, TrainableModel
 from fedkd.models.completeness import check_complete
 from fedkd.models.serialization import read_metadata
-from fedkd.models.teachers.base import PretrainedTeacher, model_errors
-from fedkd.models.teachers.class_order import find_better_order
+from fedkd.models.teachers.base import PretrainedTeacher
 
 MAX_SIZE_RATIO = 2  # between the size that a client reports and that of its data
-NUM_SCORED_SAMPLES = 200  # per client, divided among its classes, to check the class order
-MIN_SCORED_PER_CLASS = 10
 
 
 def check_pretrained_clients(
@@ -71,49 +66,6 @@ def _check_reported_sizes(
                 f"{assumed:,}. Set `teacher.num_train_samples = {size}` for this site."
             )
             yield Notice(text, code="wrong_reported_size", shareable=True, client=name)
-
-
-def check_class_order(
-    teacher: PretrainedTeacher, client: str, train: Samples, class_names: Sequence[str], table: str
-) -> Iterator[Notice]:
-    """Warn if a teacher would fit its client's labels clearly better with its classes reordered.
-
-    This reads private labels, so it is only for a simulation or the client's operator. It cannot be
-    a refusal, since a weak teacher can look the same on a skewed client. The warning gives the
-    better order as a setting in ``table``, the dotted key of that client's teacher.
-    """
-    seen = np.unique(train.label)
-    if not len(seen):
-        return
-    count = max(NUM_SCORED_SAMPLES // len(seen), MIN_SCORED_PER_CLASS)
-    sample = train.select(np.concatenate([np.flatnonzero(train.label == y)[:count] for y in seen]))
-    try:
-        with model_errors(teacher):
-            own_names, probs = teacher.predict_raw(sample.inputs)
-            matrix = teacher.map_outputs(own_names, probs.shape[1], class_names)
-            probs = probs @ matrix
-    except ModelError:  # It may look up precomputed predictions of the public samples.
-        return
-    has_prediction = probs.sum(axis=1) > 0
-    predicted = probs.argmax(axis=1)[has_prediction]
-    known = np.flatnonzero(matrix.any(axis=0))
-    moves = find_better_order(predicted, sample.label[has_prediction], known)
-    if not moves:
-        return
-    names = teacher.class_names or own_names or ()
-    better = {names[i]: class_names[moves.get(y, y)] for i, y in np.argwhere(matrix).tolist()}
-    key = "label_map"
-    value: object = better
-    if teacher.class_names and not teacher.label_map:
-        key = "class_names"
-        value = [better.get(name, name) for name in names]
-    text = (
-        f"The teacher of {client} seems to have its classes in the wrong order, since another "
-        "order fits that site's labels far better. If so, it misleads the student, and the "
-        "client's gain from joining is unknown. Look up how it was trained. For the classes that "
-        f"are common at this site, the better order is `{table}.{key}` = {value}."
-    )
-    yield Notice(text, code="permuted_classes", client=client, settings={key: value})
 
 
 def check_server_model(

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
+from fedkd.app.prepare.brought_sites import without_sites
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.class_overlap import as_inline_table, find_lookalikes, unite_classes
 from fedkd.data.class_table import NO_CLASSES, are_placeholders
@@ -16,8 +17,7 @@ from fedkd.data.split.transfer import TransferSplit, held_out_start, unique_indi
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
-
-NUM_PROBE_TEXTS = 16
+from fedkd.models.teachers.class_names import SeenNames, merge_spellings
 
 
 def check_held_out(scenario: Scenario, num_transfer: int) -> None:
@@ -51,7 +51,9 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
             )
             raise ScenarioError(message, key="teacher.model", value=teacher.model, hint=hint)
     transfer, warnings = load_transfer_set(data, seed)
-    classes = scenario.labels.keep or _infer_classes(teachers, transfer.inputs[:NUM_PROBE_TEXTS])
+    classes = scenario.labels.keep or _infer_classes(
+        without_sites(scenario, teachers, transfer), transfer.inputs
+    )
     check_classes(classes)
     for key in ("values", "coordinates"):
         if isinstance(getattr(scenario.labels, key), tuple) and not scenario.labels.keep:
@@ -110,7 +112,11 @@ def check_classes(classes: tuple[str, ...]) -> tuple[str, ...]:
 def _read_class_names(teacher: PretrainedTeacher, inputs: Sequence[Any]) -> tuple[str, ...]:
     """Return a teacher's class names before ``label_map``, or () if its outputs have none."""
     with rescope_error_key("model", "teacher"), model_errors(teacher):
-        return tuple(teacher.class_names or teacher.predict_raw(inputs)[0] or ())
+        names = teacher.class_names or teacher.predict_raw(teacher.trial_samples(inputs))[0] or ()
+    if isinstance(names, SeenNames):
+        message = "The teacher's answers each name only some classes, so $key must list them all."
+        raise ModelError(message, key="labels.keep")
+    return tuple(merge_spellings(names, [n for n in names if n == n.strip()]).values())
 
 
 def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tuple[str, ...]:

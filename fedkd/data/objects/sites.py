@@ -42,6 +42,7 @@ class SiteData:
             (num_features,). Otherwise None.
         index: The columns that were named levels of a DataFrame's index.
         columns: The columns that will be read, or None if any may be.
+        given: Its DataFrames by split with the user's own headings, for the user's own models.
     """
 
     name: str
@@ -51,6 +52,7 @@ class SiteData:
     unnamed_shape: tuple[int, ...] | None = None
     index: tuple[str, ...] = ()
     columns: Collection[str] | None = None
+    given: Mapping[str, pd.DataFrame] = field(default_factory=dict, repr=False)
 
     @property
     def frames(self) -> dict[str, pd.DataFrame]:
@@ -132,7 +134,9 @@ def to_tables(
             shapes = {"text": (), "table": (len(own["train"].columns.difference(roles)),)}
             shape = shapes.get(str(converted_type(own["train"])))
         own = {split: with_index_columns(frame, levels) for split, frame in own.items()}
-        return replace(site, splits=own, unnamed_shape=shape, index=levels)
+        given = {split: frames[split_key(site.key, split)] for split in site.splits}
+        given = {s: with_index_columns(f, levels) for s, f in given.items() if is_dataframe(f)}
+        return replace(site, splits=own, unnamed_shape=shape, index=levels, given=given)
 
     return list(map(convert, sites))
 

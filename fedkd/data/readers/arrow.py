@@ -24,6 +24,7 @@ def read_regular_csv(
     *,
     header_line: int = 0,
     has_row_names: bool = False,
+    keeps_spaces: bool = False,
 ) -> list[ArrowCells] | None:
     """Split a CSV file into columns of strings, or return None if it needs the tolerant reader.
 
@@ -33,6 +34,7 @@ def read_regular_csv(
         delimiter: The character between fields.
         header_line: The number of lines above the header.
         has_row_names: Whether the header lacks the first of ``names``, which is empty.
+        keeps_spaces: Whether the cells keep their leading spaces.
     """
     data = data.removeprefix(codecs.BOM_UTF8)
     if header_line:
@@ -57,7 +59,7 @@ def read_regular_csv(
     if len(table) < 2 or [column[0].as_py().strip() for column in table.columns] != list(names):
         return None
     columns = table[1:].columns
-    if b" " in data:
+    if b" " in data and not keeps_spaces:
         columns = [pc.ascii_ltrim(column, " ") for column in columns]
     return list(map(ArrowCells, columns))
 

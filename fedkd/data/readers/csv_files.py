@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, dropwhile, islice
 from pathlib import Path
 from typing import Any
@@ -66,6 +67,7 @@ def read_csv(path: Path, lines: Iterator[str], origin: str, columns: ColumnNames
             layout.delimiter,
             header_line=layout.header_line,
             has_row_names=layout.has_row_names,
+            keeps_spaces=columns.keeps_spaces,
         )
         skipped = {"", *map(normalize_heading, header)}
         if cells and not has_row_of(cells, lambda cell: normalize_heading(cell) in skipped):
@@ -113,8 +115,11 @@ def _split_file(lines: Iterator[str], columns: ColumnNames) -> tuple[_Layout, It
     is_quoted = header_line < len(start) and start[header_line].startswith('"')
     is_escaped = is_quoted or delimiter == "\t"
     are_named = columns.infer_labels and has_row_names(header, below, is_escaped=is_escaped)
-    layout = _Layout(delimiter, header, index, header_line, are_named, is_escaped)
-    return layout, _split_rows(chain(start, lines), delimiter, max_length, len(header) - 1)
+    split = partial(_split_rows, keeps_spaces=columns.keeps_spaces)
+    rows = split(chain(start, lines), delimiter, max_length, len(header) - 1)
+    top = list(islice(rows, index + 1)) if columns.keeps_spaces else []
+    header = top[-1] if top and len(top[-1]) == len(header) else header
+    return _Layout(delimiter, header, index, header_line, are_named, is_escaped), chain(top, rows)
 
 
 def _read_start(lines: Iterator[str]) -> list[str]:
@@ -159,7 +164,12 @@ def _check_delimiter(header: Sequence[str], origin: str, columns: ColumnNames) -
 
 
 def _split_rows(
-    lines: Iterator[str], delimiter: str, max_length: float, num_delimiters: int = 0
+    lines: Iterator[str],
+    delimiter: str,
+    max_length: float,
+    num_delimiters: int = 0,
+    *,
+    keeps_spaces: bool = False,
 ) -> Iterator[list[str]]:
     """Yield the fields of each row. Quoted fields may span several lines.
 
@@ -171,12 +181,16 @@ def _split_rows(
         delimiter: The character between fields.
         max_length: The limit on the characters of a row.
         num_delimiters: Their number in the header. By default, in the first row that has any.
+        keeps_spaces: Whether a field keeps its leading spaces.
 
     Raises:
         csv.Error: For an unclosed quote, except in TSV files, which rarely use quoting.
         ValueError: If a line is too long.
     """
-    dialect: Any = {"delimiter": delimiter, "skipinitialspace": delimiter != " "}
+    dialect: Any = {
+        "delimiter": delimiter,
+        "skipinitialspace": delimiter != " " and not keeps_spaces,
+    }
     pending: deque[str] = deque()  # lines to parse again
     consumed: list[str] = []  # lines of the current row
 

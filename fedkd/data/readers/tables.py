@@ -75,6 +75,7 @@ class ColumnNames:
             another letter case gets such a name, as it gets that of a selected column.
         literal: Whether to read the :attr:`RawTable.literal_values`, as some saved models do.
         finds_splits: Whether to read the columns without a role that may assign splits.
+        keeps_spaces: Whether a CSV file's cells and headings keep their leading spaces.
     """
 
     text: str = "text"
@@ -100,6 +101,7 @@ class ColumnNames:
     spellings: Sequence[str] = ()
     literal: bool = False
     finds_splits: bool = False
+    keeps_spaces: bool = False
 
     @classmethod
     def of(cls, data: ReaderConfig, **changes: Any) -> ColumnNames:

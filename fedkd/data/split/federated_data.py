@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -102,6 +103,7 @@ class FederatedData:
         uses_dp: Whether any client has DP, under which no sample may affect another's split.
         signal_to_noise: What the clients' sizes and budgets give as ``Facts.signal_to_noise``.
         class_table: The numbers and other names by which the user knows the classes.
+        brought: What each brought teacher needs at its site, by client, once it is checked.
         ordered_domains: The domains whose time series are split sample by sample, as under DP.
     """
 
@@ -121,6 +123,7 @@ class FederatedData:
     uses_dp: bool = False
     signal_to_noise: float | None = 0.0
     class_table: ClassTable = NO_CLASSES
+    brought: Mapping[str, Any] = field(default_factory=dict, compare=False)
     ordered_domains: frozenset[str] = frozenset()
 
     def with_drafted_schema(self, schema: DataSchema) -> FederatedData:

@@ -65,11 +65,11 @@ def to_batch(module: nn.Module, batch: Any, key: str) -> Any:
     return batch
 
 
-def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
-    """Return a module's logits for a list of texts or an array, which is moved to its device."""
+def call_module(module: nn.Module, batch: Any, key: str) -> Any:
+    """Return a module's output for a list of texts or an array, which is moved to its device."""
     batch = to_batch(module, batch, key)
     try:
-        output = module(batch)
+        return module(batch)
     except (TypeError, AttributeError, RuntimeError) as error:
         if is_out_of_memory(error):
             raise
@@ -84,6 +84,11 @@ def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
             hint += f" The module is on {module_device(module)}, which `run.device`, "
             hint += "FEDKD_DEVICE or the `device` of `distill` can change."
         raise ArgumentTypeError("$key failed: $value.", key=key, value=error, hint=hint) from error
+
+
+def forward(module: nn.Module, batch: Any, key: str) -> Tensor:
+    """Like :func:`call_module`, but require logits of shape (batch_size, num_classes)."""
+    output = call_module(module, batch, key)
     logits = getattr(output, "logits", output)
     if not isinstance(logits, Tensor) or logits.shape[:-1] != (len(batch),):
         message = "$key must return logits of shape (batch_size, num_classes), got $value."
@@ -112,7 +117,8 @@ def eval_logits(module: nn.Module, inputs: Any, key: str, batch_size: int) -> Te
 def evaluation_mode(module: nn.Module) -> Iterator[None]:
     """Put a module in evaluation mode, and restore the mode of each of its layers afterward."""
     modes = {child: child.training for child in module.modules()}
-    module.eval()
+    with suppress(NotImplementedError):  # An exported module has the mode that it was saved in.
+        module.eval()
     try:
         yield
     finally:

@@ -102,11 +102,14 @@ class OwnEstimator:
         is_vector_column = self.layout.keys().isdisjoint(rows.columns)
         keeps_positions = bool(readers) and not is_vector_column
         layout = {n: t for n, t in self.layout.items() if keeps_positions or n in rows.columns}
+        # Sites may share a pipeline that selects a column in the spelling that they have in common.
+        named = [n for r in readers for s in selectors(r) for n in np.ravel(np.array(s, object))]
+        layout |= {n: layout[n]._replace(heading=None) for n in layout if n in named}
         result = RowFormat.fit(rows, layout)
         if any(callable(selector) for reader in readers for selector in selectors(reader)):
             # A suppressed code or a synthetic row's gap would turn these columns into floats,
             # which a selector of their dtype would skip.
-            whole = [n for n, dtype in layout.items() if dtype == "bool" or "int" in str(dtype)]
+            whole = [n for n, c in layout.items() if c.dtype == "bool" or "int" in str(c.dtype)]
             return result.updated(whole, fills_missing=True)
         return result
 

@@ -1,13 +1,14 @@
 """Turn parsed table rows back into the DataFrame or array that a user's estimator expects."""
 
-from collections.abc import Collection, Mapping
-from typing import Any, Literal, Self
+from collections.abc import Collection, Mapping, Sequence
+from itertools import compress
+from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
 import pandas as pd
 from pydantic import BaseModel
 
-from fedkd.data.schema import Column
+from fedkd.data.schema import Column, DataSchema, apply_schema
 from fedkd.data.schema.cells import number_name
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.models.training.rare_features import RARE_CATEGORY
@@ -26,8 +27,24 @@ Dtype = Literal[
     "category",
     "datetime64[ns]",
 ]
-Layout = Mapping[str, Dtype | None]
-"""The columns of a user's table without the label, in order, with any dtype that is known."""
+
+
+class ColumnLayout(NamedTuple):
+    """How a user's table has one column.
+
+    Attributes:
+        dtype: Its dtype, if that is known.
+        heading: Its heading, if that is known.
+        spellings: Its distinct strings, and None for its gaps, the most frequent first.
+    """
+
+    dtype: Dtype | None = None
+    heading: str | int | None = None
+    spellings: tuple[str | None, ...] = ()
+
+
+Layout = Mapping[str, ColumnLayout]
+"""The columns of a user's table without the label, in order, by fedkd's names for them."""
 
 _NUM_EXAMPLES = 9
 _MADE_UP_TEXTS = [f"word{index} term{index % 3}" for index in range(_NUM_EXAMPLES)]
@@ -42,12 +59,14 @@ class UserColumn(BaseModel, frozen=True):
             most frequent category, or the median.
         fills_missing: Whether that first value replaces missing cells.
         accepted: If set, it also replaces the categories that are not in this list.
+        spellings: How the user writes each string that parsing has changed, and a gap under "".
     """
 
     dtype: Dtype
     values: list[float] | list[str]
     fills_missing: bool = False
     accepted: list[str] | None = None
+    spellings: dict[str, str] = {}
 
     @classmethod
     def fit(cls, cells: pd.Series, field: Column, dtype: Dtype | None) -> Self:
@@ -64,6 +83,31 @@ class UserColumn(BaseModel, frozen=True):
             ranked += (field.levels or ("0",))[:1]
         return cls(dtype=dtype, values=sorted(ranked, key=lambda value: value == RARE_CATEGORY))
 
+    def with_spellings(self, spellings: Sequence[str | None], schema: DataSchema) -> Self:
+        """Learn how the user writes the values, given the ``schema`` of this column alone."""
+        (field,) = schema.fields
+        if field.kind == "text" or self.dtype not in ("str", "object", "category"):
+            return self
+        cells = apply_schema(schema, {field.name: [text or "" for text in spellings]})[0]
+        parsed = pd.Series(cells[field.name])
+        # The strings of numbers and dates are too many, and a rare category must not be stored.
+        is_kept = parsed.isin(self.values) & (not field.is_numeric) | bool(field.true_values)
+        is_kept |= parsed.isin([""]) | (parsed.isna() & (not field.special_values))
+        plain = self._to_values(parsed, field).astype(object).fillna("")
+        first: dict[Any, str | None] = {}
+        for value, text in zip(plain[is_kept], compress(spellings, is_kept), strict=True):
+            first.setdefault(value, text)
+        changed = {
+            v: text for v, text in first.items() if isinstance(v, str) and text not in (v, None)
+        }
+        return self.model_copy(update={"spellings": changed})
+
+    @property
+    def strings(self) -> list[str]:
+        """The categories of the training rows as the user writes them, if they are strings."""
+        values = () if self.values == _MADE_UP_TEXTS else self.values
+        return [self.spellings.get(value, value) for value in values if isinstance(value, str)]
+
     def restore(self, cells: pd.Series, field: Column) -> pd.Series:
         """Convert parsed cells, shape (num_samples,), to the user's values and dtype."""
         if field.kind == "text":  # Vectorizers refuse NaN, so a missing text stays empty.
@@ -75,7 +119,7 @@ class UserColumn(BaseModel, frozen=True):
             cells = cells.where(cells.notna(), self._to_values(pd.Series(self.values), field)[0])
         if self.dtype == "category" and field.kind == "category":
             # Some libraries read the codes, so every batch needs the same categories.
-            known = self._to_values(pd.Series(self.values), field)
+            known = self._to_values(pd.Series([*self.values, ""]), field)
             dtype = pd.CategoricalDtype(sorted(set(known.dropna())))
             return cells.where(cells.isin(known)).astype(dtype)
         if self.dtype in ("str", "object") or cells.dtype == object:
@@ -86,6 +130,14 @@ class UserColumn(BaseModel, frozen=True):
         return whole if (whole == cells).all() else cells.astype(float)  # as pandas stores NaN
 
     def _to_values(self, cells: pd.Series, field: Column) -> pd.Series:
+        """Undo all parsing. Missing cells become NaN, unless the user has a word for them."""
+        cells = self._to_plain_values(cells, field)
+        if not self.spellings:
+            return cells
+        cells = cells.astype(object).replace(self.spellings)
+        return cells.fillna(self.spellings[""]) if "" in self.spellings else cells
+
+    def _to_plain_values(self, cells: pd.Series, field: Column) -> pd.Series:
         """Undo the parsing of dates, codes and strings. Missing cells become NaN."""
         is_string = self.dtype in ("str", "object")
         if field.kind == "date":
@@ -112,22 +164,29 @@ class RowFormat(BaseModel, frozen=True):
             ID. It is filled with zeros, so that the others keep their positions.
         as_array: Whether the estimator gets a NumPy array instead of a DataFrame.
         shape: The shape of one sample in that array, if it has several axes.
+        headings: The user's heading of each column that fedkd names differently.
     """
 
     columns: list[tuple[str, UserColumn | None]]
     as_array: bool = False
     shape: tuple[int, ...] = ()
+    headings: dict[str, str | int] = {}
 
     @classmethod
     def fit(cls, rows: TableRows, layout: Layout) -> Self:
         """Describe training rows. Any input that ``layout`` lacks comes last."""
         arrays = rows.with_special_numbers().arrays()
         columns: dict[str, UserColumn | None] = dict.fromkeys(layout)
-        for field in to_data_schema(rows.schema).fields:
-            cells = pd.Series(arrays[field.name])
-            columns[field.name] = UserColumn.fit(cells, field, layout.get(field.name))
+        schema = to_data_schema(rows.schema)
+        for field in schema.fields:
+            dtype, _, spellings = layout.get(field.name, ColumnLayout())
+            column = UserColumn.fit(pd.Series(arrays[field.name]), field, dtype)
+            if any(spellings) and field.relative_to is None:
+                column = column.with_spellings(spellings, schema.select([field.name]))
+            columns[field.name] = column
+        headings = {n: c.heading for n, c in layout.items() if c.heading not in (None, n)}
         is_unnamed = list(columns) == [f"x{index}" for index in range(len(columns))]
-        return cls(columns=list(columns.items()), as_array=is_unnamed)
+        return cls(columns=list(columns.items()), as_array=is_unnamed, headings=headings)
 
     @property
     def inputs(self) -> dict[str, UserColumn]:
@@ -143,7 +202,7 @@ class RowFormat(BaseModel, frozen=True):
         return self.model_copy(update={"columns": columns})
 
     def to_frame(self, rows: TableRows) -> pd.DataFrame:
-        """Return the rows with the user's column order and dtypes."""
+        """Return the rows with the user's column order, dtypes and spellings, but fedkd's names."""
         fields = {field.name: field for field in to_data_schema(rows.schema).fields}
         arrays = rows.with_special_numbers().arrays()
         return pd.DataFrame(
@@ -158,7 +217,7 @@ class RowFormat(BaseModel, frozen=True):
         frame = self.to_frame(rows)
         if self.shape:
             return np.array(frame).reshape(-1, *self.shape)
-        return np.array(frame) if self.as_array else frame
+        return np.array(frame) if self.as_array else frame.rename(columns=self.headings)
 
     def made_up_rows(self, like: TableRows, count: int) -> TableRows:
         """Return rows with the schema of ``like``, whose cells are drawn independently."""

@@ -1,7 +1,12 @@
-"""Pretrained teachers: saved classifiers and Python functions.
+"""Brought teachers: the trained models and functions that fedkd queries, but never trains.
 
-fedkd queries these teachers, but never trains them. Start at :mod:`.base`, which :mod:`.frozen`
-implements for saved classifiers and :mod:`.callable` for functions and other Python objects. Both
-query a Transformers model through :mod:`.text_classifier`, and match classes in
-:mod:`.class_names`. ``fedkd.distill`` uses the same code.
+Every entry point asks them the same way:
+
+1. :mod:`.originals` rebuilds the user's own samples from the parsed ones.
+2. :mod:`.brought` calls the model, and decides whether it may see private samples. A function's
+   answers are kept in :mod:`.answer_store`.
+3. :mod:`.answers` turns whatever it returns into probabilities.
+4. :mod:`.class_names` matches their classes with the student's.
+
+A scenario names such a teacher through :mod:`.frozen` or :mod:`.callable`; see :mod:`.base`.
 """

@@ -48,3 +48,30 @@ def find_better_order(
     if wins - losses <= MIN_Z_SCORE * np.sqrt(wins + losses):
         return {}
     return dict(zip(classes[old[is_moved]].tolist(), classes[new[is_moved]].tolist(), strict=True))
+
+
+def find_numbering(predicted: Int64Array, labels: Int64Array, count: int) -> Int64Array | None:
+    """Return the label that each output of a teacher stands for, if the samples clearly show it.
+
+    An encoder numbers the labels in sorted order, so that is assumed unless another order fits
+    better. Then every class must have enough samples to show its place.
+
+    Args:
+        predicted: The index of the teacher's most probable output, shape (num_samples,).
+        labels: The rank of the true label among as many as it has outputs, shape (num_samples,).
+        count: The number of outputs.
+
+    Example:
+        >>> labels = np.array([0, 1, 2] * 10)
+        >>> find_numbering(2 - labels, labels, 3), find_numbering(0 * labels, labels, 3)
+        (array([2, 1, 0]), None)
+    """
+    sizes = np.bincount(labels, minlength=count)
+    order = np.arange(len(sizes))
+    moves = find_better_order(predicted, labels, order)
+    if moves and sizes.min() < MIN_CLASS_SIZE:
+        return None
+    order[list(moves)] = list(moves.values())
+    chance = np.bincount(order[predicted], minlength=len(sizes)) @ sizes / len(labels) ** 2
+    excess = np.count_nonzero(order[predicted] == labels) - chance * len(labels)
+    return order if excess > MIN_Z_SCORE * np.sqrt(len(labels) * chance * (1 - chance)) else None

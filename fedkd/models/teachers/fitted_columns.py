@@ -5,12 +5,12 @@ position, and predict nonsense without an error.
 """
 
 import inspect
-import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from fedkd.columns.dataframes import is_dataframe
+from fedkd.columns.names import column_key
 
 # In scikit-learn, LightGBM, CatBoost, and the boosters of LightGBM and XGBoost.
 _NAME_ATTRIBUTES = (
@@ -38,6 +38,8 @@ def model_behind(teacher: Any) -> Any:
 def fitted_columns(teacher: Any) -> list[str]:
     """Return the columns that a model or its bound method was fitted on, if it knows them."""
     model = model_behind(teacher)
+    if (spec := getattr(model, "spec", None)) is not None and hasattr(spec, "input_type"):
+        return list(spec.columns) if spec.input_type == "table" else []  # a fedkd student
     for attribute in _NAME_ATTRIBUTES:
         names = getattr(model, attribute, None)
         if names is not None:
@@ -52,7 +54,8 @@ def needed_columns(teacher: Any, available: Sequence[Any]) -> list[Any]:
     by position, because the teacher was fitted on an array or the samples are one.
     """
     names = fitted_columns(teacher)
-    spellings = {re.sub(r"\s", "_", str(name)): name for name in available}  # as in LightGBM
+    by_key = {_key(name): name for name in available}
+    spellings = {name: by_key[_key(name)] for name in names if _key(name) in by_key}
     spellings |= {str(name): name for name in available}
     is_unnamed = _are_numbered(names) or _are_numbered(available)
     if is_unnamed and len(names) == len(available) and spellings.keys().isdisjoint(names):
@@ -62,13 +65,23 @@ def needed_columns(teacher: Any, available: Sequence[Any]) -> list[Any]:
 
 
 def select_columns(teacher: Any, samples: Any) -> tuple[Any, list[str]]:
-    """Return the teacher's columns of a DataFrame in its order, and the names of any it lacks.
+    """Return the teacher's columns of a DataFrame in its order and spelling, and any it lacks.
 
     Other samples are returned as they are.
     """
     needed = needed_columns(teacher, list(samples.columns)) if is_dataframe(samples) else []
     missing = [name for name in needed if name not in samples.columns]
-    return samples[needed] if needed and not missing else samples, missing
+    if missing or not needed:
+        return samples, missing
+    own = {_key(name): name for name in fitted_columns(teacher)}
+    exact = set(fitted_columns(teacher))
+    headings = [name if str(name) in exact else own[_key(name)] for name in needed]
+    return samples[needed].set_axis(headings, axis=1), []
+
+
+def _key(heading: object) -> str:
+    """Ignore letter case and spaces, which LightGBM stores as underscores."""
+    return column_key(str(heading).replace("_", " "))
 
 
 def _are_numbered(names: Sequence[Any]) -> bool:

@@ -103,6 +103,8 @@ class TextClassifier:
         """Return probabilities, shape (num_samples, num_outputs), with ``id2label`` as columns."""
         config = self.module.config
         logits = self.logits(texts)
+        if config.num_labels == 1:
+            return pd.DataFrame(logits.sigmoid().numpy(), columns=[str(config.id2label[0])])
         if config.problem_type == "multi_label_classification":
             logits = torch.nn.functional.logsigmoid(logits)  # The softmax normalizes the sigmoids.
         names = [str(config.id2label[index]) for index in range(config.num_labels)]
@@ -111,7 +113,7 @@ class TextClassifier:
 
 def is_regressor(config: Any) -> bool:
     """Return whether a Transformers model with a classification head predicts scores instead."""
-    return bool(config.num_labels < 2 or config.problem_type == "regression")
+    return bool(config.problem_type == "regression")
 
 
 def predict_zero_shot(

@@ -5,6 +5,9 @@ import re
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.feature_extraction.text import CountVectorizer
+from sklearn.naive_bayes import MultinomialNB
+from sklearn.pipeline import make_pipeline
 
 import fedkd
 from fedkd.errors import ModelError
@@ -28,6 +31,10 @@ def numbered(texts):
     return pd.DataFrame(bare(texts), columns=PLACEHOLDERS)
 
 
+def fitted(names):
+    return make_pipeline(CountVectorizer(), MultinomialNB()).fit(OWN_ORDER, names)
+
+
 @pytest.fixture
 def scenario(tmp_path):
     transfer = {"source": list(prices("public").text), "num_augmented": 0}
@@ -43,9 +50,12 @@ def find(result):
 @pytest.mark.parametrize(
     ("teacher", "advice"),
     [
-        ({"model": bare, "class_names": GUESS}, {"class_names": OWN_ORDER}),
+        ({"model": fitted([0, 1, 2]), "class_names": GUESS}, {"class_names": OWN_ORDER}),
         (
-            {"model": numbered, "label_map": dict(zip(PLACEHOLDERS, GUESS, strict=True))},
+            {
+                "model": fitted(PLACEHOLDERS),
+                "label_map": dict(zip(PLACEHOLDERS, GUESS, strict=True)),
+            },
             {"label_map": dict(zip(PLACEHOLDERS, OWN_ORDER, strict=True))},
         ),
     ],
@@ -68,13 +78,13 @@ def test_error_names_a_key_that_maps_the_classes_of_only_that_teacher(scenario):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cv", [None, 2])
-def test_site_has_no_gain_over_a_teacher_in_the_wrong_order(scenario, cv, monkeypatch):
-    # These teachers were never trained, so they cannot know the test set.
-    monkeypatch.setattr("fedkd.app.prepare.pretrained_checks._check_test_leakage", lambda *_: ())
-    sites = {name: prices(name, 40) for name in "ab"}
-    teachers = [{"model": bare, "class_names": order} for order in (OWN_ORDER, GUESS)]
-    settings = {"data.source": sites, "data.cv": cv, "run.baselines": True, "student.epochs": 2}
+def test_site_has_no_gain_over_a_teacher_in_the_wrong_order(scenario):
+    sites = {name: {"train": prices(name, 30), "test": prices(f"new{name}", 10)} for name in "ab"}
+    teachers = [
+        {"model": bare, "class_names": order, "private_samples": True}
+        for order in (OWN_ORDER, GUESS)
+    ]
+    settings = {"data.source": sites, "run.baselines": True, "student.epochs": 2}
     gains = fedkd.run(scenario, settings, teachers=teachers).sites
     assert gains.own.to_dict() == {"a": 1, "b": 0}
     assert gains.loc["a", ["student_gain", "gain"]].notna().all()
@@ -84,17 +94,21 @@ def test_site_has_no_gain_over_a_teacher_in_the_wrong_order(scenario, cv, monkey
 
 @pytest.mark.slow
 def test_run_shows_the_better_order_to_its_user_but_not_in_its_report(scenario):
-    result = fedkd.run(scenario, teachers=["bow", {"model": bare, "class_names": GUESS}])
+    result = fedkd.run(
+        scenario, teachers=["bow", {"model": fitted([0, 1, 2]), "class_names": GUESS}]
+    )
     assert any(str(OWN_ORDER) in warning for warning in result.warnings)
     assert "permuted_classes" in result.report.read_text()
     assert "class_names` =" not in result.report.read_text()
 
 
+@pytest.mark.slow
 def test_teacher_that_only_knows_the_public_samples_is_not_scored(scenario):
     public = scenario["data"]["transfer"]["source"]
     table = pd.DataFrame(bare(public), public, OWN_ORDER)
     for teacher in (lambda x: table.loc[x], lambda x: table.reindex(x, fill_value=0)):
-        assert not find(fedkd.plan(scenario, teachers=teacher))
+        allowed = {"model": teacher, "private_samples": True}
+        assert not find(fedkd.run(scenario, {"student.epochs": 1}, teachers=allowed))
 
 
 def test_one_swap_among_many_classes_is_found_and_nothing_else_moves():

@@ -146,8 +146,8 @@ def test_clients_match_the_classes_of_every_kind_of_teacher_by_name(kind, entry_
     teacher, label_map, expected = make(kind)
     answers = {}
 
-    def record(teacher, inputs, class_names):
-        probs, mass = base.query_teacher(teacher, inputs, class_names)
+    def record(teacher, inputs, class_names, private):
+        probs, mass = base.query_teacher(teacher, inputs, class_names, private=private)
         answers.update(pd.DataFrame(probs, list(inputs), class_names).to_dict("index"))
         return probs, mass
 

@@ -13,7 +13,7 @@ from sklearn.pipeline import make_pipeline
 import fedkd
 from fedkd._utils.session import SESSION_MODULE, open_session
 from fedkd.data.types.spec import InputSpec
-from fedkd.distillation.teachers import predict_teacher
+from fedkd.distillation.querying import open_teacher, user_samples
 from fedkd.errors import ModelError
 from fedkd.models.teachers.callable import CallableTeacher
 from tests.errors import raises
@@ -45,7 +45,8 @@ def at_a_client(function, table):
 
 
 def in_distill(function, table):
-    return predict_teacher(function, table.to_numpy(), pa.table(table), "teacher", 64)[1]
+    samples = user_samples(pa.table(table), table.to_numpy(), list(table))
+    return open_teacher(function, "teacher", 64).predict(samples)[1]
 
 
 @pytest.mark.parametrize("predict", [at_a_client, in_distill])

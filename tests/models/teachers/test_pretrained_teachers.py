@@ -17,7 +17,6 @@ from fedkd.models import parse_model, parse_teacher
 from fedkd.models.spec import ModelSpec
 from fedkd.models.teachers.base import (
     PretrainedTeacher,
-    parse_predictions,
     query_teacher,
 )
 from fedkd.models.teachers.callable import CallableTeacher
@@ -52,10 +51,20 @@ class Stub(PretrainedTeacher):
         ),
         (("good", "so-so", "bad"), (0.3, 0.5, 0.2), {"on_unmapped": "drop"}, (0.4, 0.6), 0.5),
         (("good", "so-so"), (0.0, 1.0), {"on_unmapped": "drop"}, (0.0, 0.0), 0.0),
+        (("good", " GOOD", "bad"), (0.5, 0.3, 0.2), {}, (0.2, 0.8), 1.0),
         (None, (0.9, 0.1), {"class_names": ("good", "bad")}, (0.1, 0.9), 1.0),
         (("0", "1"), (0.9, 0.1), {"class_names": ("good", "bad")}, (0.1, 0.9), 1.0),
     ],
-    ids=["reordered", "renamed", "merged", "dropped", "zero mass", "unnamed", "names overridden"],
+    ids=[
+        "reordered",
+        "renamed",
+        "merged",
+        "dropped",
+        "zero mass",
+        "spelled",
+        "unnamed",
+        "names overridden",
+    ],
 )
 def test_teacher_classes_are_mapped_by_name(
     names: Any, raw_probs: Any, settings: dict[str, Any], probs: Any, mapped_mass: float
@@ -71,7 +80,7 @@ def test_teacher_classes_are_mapped_by_name(
     ("names", "settings", "fields"),
     [
         (("LABEL_0", "LABEL_1"), {}, {"code": "unmapped_classes", "value": ["LABEL_0", "LABEL_1"]}),
-        (("good", "GOOD"), {}, {"code": "unmapped_classes", "value": ["GOOD"]}),
+        (("good", "fine"), {}, {"code": "unmapped_classes", "value": ["fine"]}),
         (("great", "awful"), {"on_unmapped": "drop"}, {"code": "unmapped_classes"}),
         (
             ("good", "bad"),
@@ -126,7 +135,6 @@ def test_callable_teacher_imports_function_and_hashes_its_source(
     monkeypatch.syspath_prepend(tmp_path)
     teacher = CallableTeacher(function="user_teacher:predict")
     assert query_teacher(teacher, ["four", ""], LABELS)[0].tolist() == [[0.6, 0.4], [1, 0]]
-    assert parse_predictions([{"a": 1}, {"b": 1}], "teacher")[0] == ("a", "b")
     before = digest(teacher)
     (tmp_path / "user_teacher.py").write_text(code + "\n", encoding="utf-8")
     assert digest(teacher) != before

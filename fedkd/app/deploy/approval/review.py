@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import chdir
+from contextlib import chdir, suppress
 
 from fedkd.algorithms import client_admission, client_schedule, full_job_schedule
 from fedkd.app.deploy.approval.cost import SERVICE_MEMORY_GB
@@ -10,11 +10,10 @@ from fedkd.app.deploy.approval.job_plan import JobPlan
 from fedkd.app.deploy.approval.privacy_unit import describe_unit
 from fedkd.app.prepare.forecast.noisy_rounds import describe_num_rounds
 from fedkd.app.prepare.forecast.signal_to_noise import forecast_utility
-from fedkd.app.prepare.pretrained_checks import check_class_order
 from fedkd.app.scenario.config import Scenario, TopicScenario
 from fedkd.data.checks.label_checks import check_labels
 from fedkd.data.samples import format_truncated
-from fedkd.errors import FedkdError, Notice
+from fedkd.errors import FedkdError, ModelError, Notice
 from fedkd.federation.privacy.budget import describe_budget, open_budget
 from fedkd.federation.privacy.config import (
     get_mechanism,
@@ -31,10 +30,10 @@ from fedkd.federation.privacy.mechanisms.dp_sgd import DPSGD
 from fedkd.federation.privacy.remaining import EXHAUSTED_FRACTION
 from fedkd.federation.releases.drawn_queries import Template
 from fedkd.federation.run_directory import MODEL_DIR
-from fedkd.models import parse_model, parse_teacher
+from fedkd.models import is_pretrained, parse_model, parse_teacher
 from fedkd.models.architecture import describe_round_model
 from fedkd.models.coverage import TextUse, check_coverage, check_texts
-from fedkd.models.teachers.base import PretrainedTeacher
+from fedkd.models.teachers.base import PREVIEW
 from fedkd.results.formatting import format_epsilon
 
 _CALIBRATION_TOLERANCE = 0.99  # Calibrated noise spends slightly less than its target.
@@ -370,14 +369,11 @@ def check_models_on_private_data(plan: JobPlan) -> list[str]:
 
 
 def _check_class_order(plan: JobPlan) -> Iterable[Notice]:
-    teacher = parse_teacher(plan.settings.teacher, "teacher")
-    if not (isinstance(teacher, PretrainedTeacher) and plan.uses_teacher):
+    if not (is_pretrained(plan.settings.teacher.model) and plan.uses_teacher):
         return ()
-    # A function may call an API, and is only meant to see the test samples.
-    samples = plan.private if teacher.model == "frozen" and len(plan.private) else plan.test
-    config = plan.seeds[0].config
-    teacher = teacher.with_table(config.class_table)
-    return check_class_order(teacher, plan.settings.name, samples, config.class_names, "teacher")
+    with PREVIEW.set(True), suppress(ModelError):  # An approval says what is wrong with it.
+        return [note for note in plan.check_teacher(plan.seeds[0])[1] if isinstance(note, Notice)]
+    return ()
 
 
 def _coverage_failure(error: Exception) -> Notice:
