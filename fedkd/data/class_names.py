@@ -1,5 +1,6 @@
 """Renaming, filtering and merging of class names across data sources."""
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -94,6 +95,20 @@ def drop_markers(
     is_table = sources[0].tables["train"].inputs.name == "table"
     markers = find_unlabeled(names, declared=declared, is_table=is_table)
     return tuple(name for name in names if name not in markers)
+
+
+def count_inferred_classes(sources: Sequence[Source], declared: Collection[str]) -> dict[str, int]:
+    """Count the people of each class that is known only from the rows of these renamed sources."""
+    public = {*declared}.union(*(s.classes for s in sources if s.class_names is not None))
+    counts = Counter[str]()
+    people: set[tuple[str, object]] = set()
+    for table in (table for source in sources for table in source.tables.values()):
+        if len(group := table.annotations.get("group", ())):
+            people.update(zip(table.label or (), group, strict=False))
+        else:
+            counts.update(table.label or ())
+    counts.update(name for name, _ in people)
+    return {name: count for name, count in counts.items() if name not in public}
 
 
 def merge_coordinates(

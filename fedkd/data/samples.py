@@ -21,6 +21,7 @@ from fedkd.data.types import concat_inputs, to_inputs
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint, load_dataset, write_dataset
 from fedkd.data.types.table import TableRows
+from fedkd.text import sanitize
 
 MAX_LISTED = 10
 # Values by the name of their column, one for each sample: a tuple of strings, or an array.
@@ -257,8 +258,8 @@ def largest_remainder(total: int, weights: Sequence[int]) -> list[int]:
 
 
 def format_truncated(items: Sequence[object]) -> str:
-    """Join the first ``MAX_LISTED`` items with commas, adding an ellipsis if there are more."""
-    text = ", ".join(str(item) for item in items[:MAX_LISTED])
+    """Join the first ``MAX_LISTED`` items with commas, on one printable line."""
+    text = sanitize(", ".join(str(item) for item in items[:MAX_LISTED]))
     return f"{text}, …" if len(items) > MAX_LISTED else text
 
 

@@ -1,7 +1,7 @@
 """Loading and merging of a scenario's data sources into one corpus."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import repeat
 
 import numpy as np
@@ -11,6 +11,7 @@ from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.checks import quality_checks
 from fedkd.data.checks.label_coding import check_coding, compare_classes
 from fedkd.data.class_names import (
+    count_inferred_classes,
     drop_markers,
     filter_class_names,
     merge_class_names,
@@ -62,6 +63,7 @@ class Corpus:
         has_given_test_set: Whether a source has its own test split, rather than a random one.
         test_keys: The split key of each test sample, if any keys were derived.
         class_table: The numbers and other names by which the user knows the classes.
+        inferred_classes: The number of people of each class that nothing but their rows declares.
         is_held_out: Whether each test sample was in a training file.
         ordered_domains: The domains whose time series were split sample by sample, as under DP.
     """
@@ -74,6 +76,7 @@ class Corpus:
     has_given_test_set: bool = False
     test_keys: tuple[str, ...] = ()
     class_table: ClassTable = NO_CLASSES
+    inferred_classes: Mapping[str, int] = field(default_factory=dict)
     is_held_out: tuple[bool, ...] = ()
     ordered_domains: frozenset[str] = frozenset()
 
@@ -176,6 +179,7 @@ def load_corpus(
     values, value_warnings = merge_coordinates(sources, "values", rename, names)
     coordinates, coordinate_warnings = merge_coordinates(sources, "coordinates", rename, names)
     numbered = known_classes.with_sources(s.class_names for s in sources if s.has_numbers)
+    public = [*table.inherited, *(rename_classes(own, rename).classes if own else ())]
     return Corpus(
         class_names=names,
         splits=splits,
@@ -187,6 +191,7 @@ def load_corpus(
         is_held_out=tuple(is_held_out),
         ordered_domains=holdout.ordered_domains,
         class_table=numbered.with_settings(labels_config),
+        inferred_classes=count_inferred_classes(renamed, public),
     )
 
 
