@@ -35,6 +35,7 @@ L2Strength = Annotated[
 
 SGD_KEYS = ("epochs", "patience", "learning_rate", "weight_decay", "batch_size")
 MAX_LBFGS_ITERATIONS = 100
+MAX_LBFGS_PARAMETERS = 2**24  # It keeps about 20 copies of the weights.
 STEPS_PER_ITERATION = 8  # minibatch steps that achieve about as much as one of L-BFGS
 
 

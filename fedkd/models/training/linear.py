@@ -27,7 +27,13 @@ from fedkd.models.bow.sparse_layer import BIAS_FEATURE
 from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.featurized import ModelInputs, Subset
 from fedkd.models.head import LinearProbe
-from fedkd.models.shallow import MAX_LBFGS_ITERATIONS, DenseClassifier, DenseNetwork, ShallowModel
+from fedkd.models.shallow import (
+    MAX_LBFGS_ITERATIONS,
+    MAX_LBFGS_PARAMETERS,
+    DenseClassifier,
+    DenseNetwork,
+    ShallowModel,
+)
 from fedkd.models.training.checkpoints import copy_weights
 
 HISTORY_SIZE = 5
@@ -40,7 +46,6 @@ MAX_SCALINGS = 7  # at most doubles the logits, since a validation set can be ti
 SINGLE_CLASS_ODDS = 1000
 MAX_LINE_SEARCH_EVALUATIONS = 10
 FIRST_LOGIT_CHANGE = 1.0  # the largest one, at the first trial of the first line search
-MAX_PARAMETERS = 2**24  # L-BFGS keeps about 20 copies of the weights
 MAX_OUTPUTS_WITHOUT_TRANSPOSING = 4  # Up to here, SciPy's product with a CSC view is as fast.
 ROUNDING_ERROR = 1e-5  # of float32 gradients, relative to the largest
 MAX_CHUNK_LOGITS = 2**18  # the logits of a chunk, and the loss's temporaries, stay in the CPU cache
@@ -148,7 +153,7 @@ def _linear_network(classifier: Classifier) -> DenseNetwork | None:
         return None
     network = classifier.as_dense()
     size = sum(weight.numel() for weight in network.layers.parameters())
-    return network if len(network.layers) == 1 and size <= MAX_PARAMETERS else None
+    return network if len(network.layers) == 1 and size <= MAX_LBFGS_PARAMETERS else None
 
 
 class _LBFGS(torch.optim.LBFGS):

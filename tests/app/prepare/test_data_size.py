@@ -1,6 +1,7 @@
 """The check of data sizes against the memory of this machine."""
 
 import resource
+from contextlib import nullcontext
 
 import numpy as np
 import pandas as pd
@@ -74,3 +75,17 @@ def test_invalid_memory_setting_is_refused(value, monkeypatch):
     monkeypatch.setenv("FEDKD_MEMORY_GB", value)
     with raises(ScenarioError, key="FEDKD_MEMORY_GB", value=value):
         memory_limit()
+
+
+def test_bag_of_words_with_too_many_classes_is_refused_before_any_work(tmp_path, monkeypatch):
+    letters = np.random.default_rng(0).choice(list("abcdefghijklmnop"), (800, 3, 5))
+    texts = [" ".join(map("".join, words)) for words in letters]
+    settings = NO_BOW | {"student.epochs": None, "data.transfer.max_samples": 300}
+    scenario = tiny(tmp_path, settings, public=True)
+    monkeypatch.setenv("FEDKD_MEMORY_GB", "0.61")
+    for num_classes, fits in ((2, True), (200, False)):
+        rows = pd.DataFrame({"text": texts, "label": [f"c{i % num_classes}" for i in range(800)]})
+        rows.to_csv(tmp_path / "data.csv", index=False)
+        refusal = raises(ScenarioError, code="insufficient_memory", key="labels.keep", value=200)
+        with nullcontext() if fits else refusal:
+            make_plan(scenario)

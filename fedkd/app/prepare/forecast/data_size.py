@@ -13,6 +13,10 @@ from fedkd.data.readers.tables import NPZ_SUFFIX, SUFFIXES
 from fedkd.data.split.federated_data import FederatedData
 from fedkd.data.types.table import TableRows, to_data_schema
 from fedkd.errors import FedkdError, ScenarioError
+from fedkd.models import parse_model
+from fedkd.models.bow.model import BagOfWords
+from fedkd.models.bow.tfidf import TfIdf
+from fedkd.models.shallow import MAX_LBFGS_PARAMETERS
 from fedkd.results.formatting import format_bytes
 
 MIN_SAMPLE_BYTES = 128  # for a sample's hash, label, indices and soft labels, without its content
@@ -20,6 +24,10 @@ MIN_SAMPLE_BYTES = 128  # for a sample's hash, label, indices and soft labels, w
 LIBRARY_BYTES = 600_000_000
 CELL_BYTES = 44  # with the copies that exist at the same time
 FEATURE_BYTES = 4
+# Fitted to the peak of a bag of words with 1,000 classes.
+OUTPUT_BYTES = 32  # per sample and class
+WEIGHT_BYTES = 16  # with its gradient and Adam's state
+LBFGS_WEIGHT_BYTES = 128  # with the history and the line search
 _LOADED_SUFFIXES = frozenset(SUFFIXES) - {NPZ_SUFFIX}
 
 
@@ -40,20 +48,56 @@ def check_data_size(scenario: AnyScenario) -> None:
 
 
 def check_table_size(scenario: Scenario, federation: FederatedData) -> None:
-    """Raise :class:`ScenarioError` if a table's rows and queries would exceed the memory.
+    """Raise :class:`ScenarioError` if the loaded data's columns or classes exceed the memory."""
+    sampling = scenario.plan.sampling
+    num_queries = sampling.num_samples if sampling else len(federation.transfer)
+    num_bytes = _check_table(federation, num_queries)
+    num_classes = len(federation.class_names)
+    # Each class has a probability for every query and test sample, and a cost to every other class.
+    num_scored = num_queries + sum(len(client.test) for client in federation.clients)
+    num_bytes += OUTPUT_BYTES * num_classes * (num_scored + num_classes)
+    num_bytes += _student_bytes(scenario, federation, memory_limit() - num_bytes)
+    need = f"With {num_classes:,} classes and {num_queries:,} queries, a run needs about"
+    remedy = "Merge classes with `labels.rename`, or list fewer in `labels.keep`."
+    _check_fits(num_bytes, "labels.keep", num_classes, remedy, need)
+
+
+def _student_bytes(scenario: Scenario, federation: FederatedData, available: int) -> int:
+    """Return the memory to train a linear bag of words, which has a weight per n-gram and class.
+
+    Counting the n-grams takes a pass over the texts, so 0 means that any number of them fits.
+    """
+    student = parse_model(scenario.student, "student") if scenario.plan.has_student else None
+    if not isinstance(student, BagOfWords) or student.hidden_size:
+        return 0
+
+    def training_bytes(num_weights: int) -> int:
+        uses_lbfgs = student.solver != "sgd" and num_weights <= MAX_LBFGS_PARAMETERS
+        return num_weights * (LBFGS_WEIGHT_BYTES if uses_lbfgs else WEIGHT_BYTES)
+
+    num_classes = len(federation.class_names)
+    most = 2 * student.num_features * num_classes  # for words, and for characters
+    if max(map(training_bytes, (most, min(most, MAX_LBFGS_PARAMETERS)))) <= available:
+        return 0
+    texts = federation.transfer.inputs
+    if scenario.plan.sampling:  # They will be drawn from the clients' words.
+        texts = max((client.train.inputs for client in federation.clients), key=len, default=texts)
+    return training_bytes(len(TfIdf.fit(texts, student.num_features).buckets) * num_classes)
+
+
+def _check_table(federation: FederatedData, num_queries: int) -> int:
+    """Return the memory of the libraries, and of any table's rows and queries, if that fits.
 
     A small file can be too wide, since each query has a cell for every column and word, and a
     feature for every category.
     """
     transfer = federation.transfer.inputs
     if not isinstance(transfer, TableRows):
-        return
+        return LIBRARY_BYTES
     columns = to_data_schema(transfer.schema).fields
     num_words = sum(len(column.vocabulary or ()) for column in columns)
     num_features = len(columns) + num_words + sum(len(column.levels or ()) for column in columns)
     num_rows = sum(len(client.train) + len(client.test) for client in federation.clients)
-    sampling = scenario.plan.sampling
-    num_queries = sampling.num_samples if sampling else len(transfer)
     row_bytes = num_rows * CELL_BYTES * len(columns)
     query_bytes = num_queries * (
         CELL_BYTES * (len(columns) + num_words) + FEATURE_BYTES * num_features
@@ -66,6 +110,7 @@ def check_table_size(scenario: Scenario, federation: FederatedData) -> None:
     fewer = "data.max_samples" if row_bytes > query_bytes else "data.transfer.max_samples"
     remedy = f"Lower `{fewer}`, or list fewer columns in `data.input_columns`."
     _check_fits(num_bytes, "data.source", num_bytes, remedy, need)
+    return num_bytes
 
 
 def _check_fits(
