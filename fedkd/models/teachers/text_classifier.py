@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 import pandas as pd
 import torch
 from torch import Tensor
@@ -19,10 +20,11 @@ from fedkd.models.hardware import use_hardware
 from fedkd.models.head import capture_inputs, output_layer
 from fedkd.models.hf.hub import locate
 from fedkd.models.hf.loading import load_config, load_tokenizer, token_limit
-from fedkd.models.hf.tokenization import unpadded_batches
 from fedkd.models.modules.adapter import evaluation_mode
+from fedkd.models.prefetch import collect_rows, to_device
 from fedkd.models.teachers.base import no_embeddings_error
 from fedkd.models.teachers.pipeline_settings import PipelineOptions
+from fedkd.models.teachers.text_batches import text_batches
 
 
 @dataclass(frozen=True)
@@ -85,19 +87,24 @@ class TextClassifier:
     def _run(self, texts: Sequence[Any], dim: int, read: Callable[[Tensor], Tensor]) -> Tensor:
         """Return what ``read`` makes of each batch's logits, with shape (num_samples, dim)."""
         module = self.module
-        results = torch.empty(len(texts), dim, dtype=torch.float64)
+        results = np.empty((len(texts), dim))
+
+        def classify(batch: dict[str, Any]) -> Tensor:
+            inputs = {key: to_device(torch.as_tensor(x), module.device) for key, x in batch.items()}
+            return read(module(**inputs).logits)
+
         hardware = use_hardware(module, "teacher.batch_size", self.device)
         with hardware, evaluation_mode(module), torch.no_grad():
-            for rows, batch in self._batches(texts):
-                inputs = {key: torch.as_tensor(v).to(module.device) for key, v in batch.items()}
-                results[rows] = read(module(**inputs).logits).cpu().double()
-        return results
+            positions = np.arange(len(texts))
+            batches = self._batches(texts)
+            collect_rows(((positions[rows], classify(batch)) for rows, batch in batches), results)
+        return torch.from_numpy(results)
 
     def _batches(self, samples: Sequence[Any]) -> Iterator[tuple[Any, dict[str, Any]]]:
         """Yield the positions of each batch's samples, and the model's arguments for them."""
         options = {**self.options, "max_length": self.max_tokens, "padding": False}
-        options.pop("truncation", None)  # `unpadded_batches` always truncates.
-        return unpadded_batches(self.tokenizer, samples, self.batch_size, **options)
+        options.pop("truncation", None)  # `text_batches` always truncates.
+        return text_batches(self.module, self.tokenizer, samples, self.batch_size, **options)
 
     def __call__(self, texts: Sequence[Any]) -> pd.DataFrame:
         """Return probabilities, shape (num_samples, num_outputs), with ``id2label`` as columns."""
