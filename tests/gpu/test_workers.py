@@ -1,4 +1,4 @@
-"""Local workers on a machine with several GPUs."""
+"""Local workers on a machine with one GPU or several."""
 
 import os
 from pathlib import Path
@@ -26,13 +26,15 @@ class Witness(Net):
 
 
 @pytest.mark.filterwarnings("error:Training uses one core")
-def test_four_workers_compute_on_four_gpus(tmp_path, monkeypatch, request):
+@pytest.mark.parametrize("num_gpus", [4, 1])
+def test_four_workers_take_the_gpus_in_turn(num_gpus, tmp_path, monkeypatch, request):
     for name, value in fake_cuda.child_variables().items():
         monkeypatch.setenv(name, value)
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
-    if torch.cuda.device_count() < 4:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join("4567"[:num_gpus]))
+    if torch.cuda.device_count() < num_gpus:
         pytest.skip("This needs four GPUs.")
-    four_gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3").split(",")[:4]
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3").split(",")[: torch.cuda.device_count()]
+    four_gpus = (4 * gpus)[:4]
     request.addfinalizer(stop_fork_server)
     (places := tmp_path / "places").mkdir()
     monkeypatch.setenv("TEST_PLACES", str(places))

@@ -39,7 +39,7 @@ def reload(folder: Path, load: Callable[[Path], TransformerClassifier]) -> Trans
         module = copy.deepcopy(skeleton.module)
         state = _unpack(module, saved)
         if state is not None:
-            module.load_state_dict({name: x.clone() for name, x in state.items()}, False, True)
+            module.load_state_dict(state, strict=False, assign=True)
             return replace(skeleton, module=module)
     classifier = load(folder)
     state = _unpack(classifier.module, saved)

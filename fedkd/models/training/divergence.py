@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from fedkd.errors import ModelError
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
 DIVERGED = "diverged"  # the code of the error
 _IS_TOLERATED = ContextVar("tolerates_divergence", default=False)
@@ -40,10 +40,14 @@ def check_divergence(module: nn.Module | None = None, *, has_finite_outputs: boo
     if _IS_TOLERATED.get():
         return
     weights = () if module is None else module.parameters()
-    if not has_finite_outputs or any(weight.isnan().any() for weight in weights):
+    if not has_finite_outputs or any(_has_nan(weight.detach()) for weight in weights):
         raise ModelError(
             "Training diverged: the weights or outputs are NaN or infinite. Lower $key.",
             key="model.learning_rate",
             code=DIVERGED,
             hint="If you wrote the module or the loss, check that its gradients are finite.",
         )
+
+
+def _has_nan(weight: Tensor) -> bool:
+    return bool(weight.sum().isnan() and weight.isnan().any())  # The sum is far cheaper to check.
