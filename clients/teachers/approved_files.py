@@ -19,17 +19,22 @@ def approved_teacher(client: Client) -> Iterator[None]:
     A file can be overwritten between the check and its loading, so store and release what the block
     computes only after it.
     """
-    approved = TeacherFiles.read(client.folder.parent).hashes if client.config.deployed else {}
-    if not approved:
+    approved = TeacherFiles.read(client.folder.parent) if client.config.deployed else None
+    if not (approved and approved.hashes):
         yield
         return
+    before = approved.stamp()  # first, since finding a function's files imports it
     # A Hub ID or a module's name can come to stand for other files than the approved ones.
-    paths = list(parse_teacher(client.config.teacher, "teacher").files())
-    files = TeacherFiles.of(paths)
-    before = files.stamp()
-    if list(files.hashes.values()) != list(approved.values()) or files.have_changed():
+    files = TeacherFiles.of(parse_teacher(client.config.teacher, "teacher").files())
+    before += files.stamp()
+    if list(files.hashes.values()) != list(approved.hashes.values()) or files.have_changed():
         raise not_approved_error(run_name(client.folder))
+
+    def check_untouched() -> None:
+        if approved.stamp() + files.stamp() != before:
+            message = "This client's $key was modified during the request."
+            raise DeployError(message, key="teacher", code="teacher_changed")
+
+    check_untouched()
     yield
-    if files.stamp() != before:
-        message = "This client's $key was modified during the request."
-        raise DeployError(message, key="teacher", code="teacher_changed")
+    check_untouched()

@@ -10,14 +10,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from fedkd.errors import FedkdWarning, Notice, is_note
+from fedkd.errors import UNPRINTABLE, FedkdWarning, Notice, is_note
 
 # In a source checkout, the two Flower apps are top-level packages.
 _PACKAGES = ("fedkd", "clients", "server")
 # Finds the start of an HTML tag, the middle of a Markdown link, and a Rich link or closing tag.
 _MARKUP = re.compile(r"<(?=[A-Za-z/!?])|\](?=\()|\[(?=/|@|link\b)")
-# Control characters, line separators, overrides of the writing direction and lone surrogates.
-UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _collected: ContextVar[list[Any] | None] = ContextVar("collected_warnings", default=None)
 _shown: ContextVar[list[str] | None] = ContextVar("shown_warnings", default=None)
 

@@ -17,7 +17,7 @@ from fedkd.app.prepare.forecast.client_policies import (
     build_policies,
     forecast_signal,
 )
-from fedkd.app.prepare.forecast.data_size import check_data_size, check_table_size
+from fedkd.app.prepare.forecast.data_size import check_data_size, check_run_size
 from fedkd.app.prepare.forecast.expected_steps import simulated_schedule
 from fedkd.app.prepare.forecast.privacy_units import (
     client_policy,
@@ -39,7 +39,7 @@ from fedkd.app.prepare.pretrained_checks import (
     check_pretrained_clients,
     check_server_model,
 )
-from fedkd.app.prepare.public_values import check_public_values
+from fedkd.app.prepare.public_values import check_public_classes, check_public_values
 from fedkd.app.prepare.run_schema import (
     check_columns,
     draft_missing_domains,
@@ -322,6 +322,7 @@ def _load_federation(
         federation = split_data(scenario, seed)
     else:
         federation = build_unlabeled_federation(scenario, seed)
+    check_public_classes(scenario, federation)
     if scenario.data.cv:  # Refuse impossible folds before any work.
         assign_client_folds(federation, scenario.data.cv, seed)
     parent = SavedParent.of(scenario, seed)
@@ -329,7 +330,7 @@ def _load_federation(
         parent.check(scenario, federation.class_names, federation.transfer.inputs)
     if scenario.plan.sampling:
         federation = draft_missing_domains(federation, scenario, parent.schema if parent else None)
-    check_table_size(scenario, federation)
+    check_run_size(scenario, federation)
     warnings = (*federation.warnings, *check_columns(federation, scenario))
     if parent is not None:
         warnings = (*parent.drop_known_classes(warnings), *parent.check_guarantee(scenario))

@@ -1,15 +1,20 @@
 """The rule that keeps values from private rows out of a job and its student.
 
-Every site receives a job's schema and bins, and the student stores them, all without noise. A
-maximum or a rare category can reveal one person. So a run whose privacy settings ``hides_values``
-takes them from a declared schema or from public samples, or is refused.
+Every site receives a job's schema, bins and classes, and the student stores them, all without
+noise. A maximum or a rare category can reveal one person. So a run whose privacy settings
+``hides_values`` takes them from a declaration or from public samples, or is refused. Only a class
+that enough people have needs no declaration.
 """
 
 from collections.abc import Iterator
 
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.paths import is_dataset_name
+from fedkd.columns.people import MIN_COUNT
+from fedkd.data.readers.cleaning import to_class_name
+from fedkd.data.samples import format_truncated
 from fedkd.data.schema import DataSchema
+from fedkd.data.split.federated_data import FederatedData
 from fedkd.errors import ScenarioError, argument_name
 
 _MAX_SHOWN_FIELDS = 50
@@ -20,6 +25,32 @@ def check_public_values(scenario: Scenario) -> None:
     """Raise :class:`ScenarioError` if a schema or bins would reveal what the settings withhold."""
     if scenario.plan.privacy.hides_values and (errors := list(_find_private_values(scenario))):
         raise ScenarioError.from_errors(errors)
+
+
+def check_public_classes(scenario: Scenario, federation: FederatedData) -> None:
+    """Raise :class:`ScenarioError` if the name of a class could reveal one of its few people."""
+    privacy = scenario.plan.privacy
+    sizes = federation.inferred_classes
+    is_listed = scenario.labels.keep or scenario.labels.bins
+    if is_listed or not (sizes and privacy.hides_values) or _is_published(scenario):
+        return
+    needed = max(MIN_COUNT, privacy.min_document_frequency)
+    schema = DataSchema.read(scenario.data.schema_) if scenario.data.schema_ else DataSchema()
+    label = scenario.data.label_column
+    declared = set(map(to_class_name, schema[label].levels or ())) if label in schema.names else ()
+    inferred = (name for name in federation.class_names if name not in declared)
+    if rare := [name for name in inferred if sizes.get(name, needed) < needed]:
+        cause = "differential privacy" if privacy.uses_dp else "`privacy.allow`"
+        others = [name for name in federation.class_names if name not in rare]
+        raise ScenarioError(
+            f"With {cause}, $key must declare the classes, since fewer than {needed} people have "
+            "$value. A class's name is shared without noise, and can reveal one person.",
+            key="labels.keep",
+            value=rare,
+            code="rare_class_names",
+            hint="List the classes whose names are public knowledge. The rows of any others are "
+            f"dropped. Enough people have {format_truncated(others) or 'none'}.",
+        )
 
 
 def _find_private_values(scenario: Scenario) -> Iterator[ScenarioError]:

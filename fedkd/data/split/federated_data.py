@@ -104,6 +104,7 @@ class FederatedData:
         signal_to_noise: What the clients' sizes and budgets give as ``Facts.signal_to_noise``.
         class_table: The numbers and other names by which the user knows the classes.
         brought: What each brought teacher needs at its site, by client, once it is checked.
+        inferred_classes: The number of people of each class that nothing but their rows declares.
         ordered_domains: The domains whose time series are split sample by sample, as under DP.
     """
 
@@ -124,6 +125,7 @@ class FederatedData:
     signal_to_noise: float | None = 0.0
     class_table: ClassTable = NO_CLASSES
     brought: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    inferred_classes: Mapping[str, int] = field(default_factory=dict, compare=False)
     ordered_domains: frozenset[str] = frozenset()
 
     def with_drafted_schema(self, schema: DataSchema) -> FederatedData:
@@ -311,6 +313,7 @@ def _split(
         sites=_group_by_site(corpus, data),
         has_given_test_set=corpus.has_given_test_set,
         class_table=corpus.class_table,
+        inferred_classes=corpus.inferred_classes,
         uses_dp=uses_dp,
         ordered_domains=ordered,
     )

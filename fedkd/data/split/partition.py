@@ -17,14 +17,13 @@ import numpy as np
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import truncate_name
 from fedkd._utils.imports import import_optional
-from fedkd._utils.logs import UNPRINTABLE
 from fedkd._utils.seeds import derive_seed
 from fedkd._utils.session import current_session
 from fedkd.columns.cells import Coded
 from fedkd.data.catalog.recipes import unknown_name_error
 from fedkd.data.clients_config import ClientsConfig
 from fedkd.data.samples import Samples, encode_groups, hash_order, largest_remainder
-from fedkd.errors import ArgumentError, DataError
+from fedkd.errors import UNPRINTABLE, ArgumentError, DataError
 
 _UNSAFE_CHARS = re.compile(rf'[\\/:*?"<>|]|{UNPRINTABLE.pattern}')
 MAX_ATTEMPTS = 300  # With two classes and ten clients, most draws at alpha = 0.1 leave one empty.

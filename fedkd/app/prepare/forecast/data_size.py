@@ -47,7 +47,7 @@ def check_data_size(scenario: AnyScenario) -> None:
             _check_fits(MIN_SAMPLE_BYTES * count, key, count, "Lower it.")
 
 
-def check_table_size(scenario: Scenario, federation: FederatedData) -> None:
+def check_run_size(scenario: Scenario, federation: FederatedData) -> None:
     """Raise :class:`ScenarioError` if the loaded data's columns or classes exceed the memory."""
     sampling = scenario.plan.sampling
     num_queries = sampling.num_samples if sampling else len(federation.transfer)
