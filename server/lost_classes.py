@@ -23,6 +23,7 @@ from fedkd.results.seed_warnings import warning_code
 
 from .context import RunContext
 
+_OPERATOR_CODES = ("not_approved", "too_many_refusals")
 _ABSENCE_CODES = ("missing_statistics", "missing_teachers", "missing_replies", "secagg_dropout")
 
 
@@ -32,9 +33,10 @@ def awaited_clients(context: RunContext, replied: Collection[str]) -> list[str]:
     is_queued = dispatcher.availability is not None and dispatcher.availability.minimum > 0
     if not is_queued or dispatcher.is_secure:
         return []
-    # A policy will decline again, but an operator may still approve the job.
-    unapproved = {c for c, refusal in dispatcher.refusals.items() if refusal.code == "not_approved"}
-    failed = dispatcher.refusals.keys() - (dispatcher.declined_by_policy() - unapproved)
+    # A policy will decline again, but an operator may still approve the job or end a pause.
+    declined = dispatcher.declined_by_policy()
+    refusals = dispatcher.refusals.items()
+    failed = {c for c, refusal in refusals if c not in declined or refusal.code in _OPERATOR_CODES}
     unable = dispatcher.absent(context.clients) | failed
     return [client for client in context.clients if client in unable and client not in replied]
 
@@ -67,6 +69,15 @@ def _server_classes(context: RunContext) -> BoolArray:
     return has_class
 
 
+def _has_absence(context: RunContext) -> bool:
+    """Return whether some client has missed a step, or has released nothing at all."""
+    folder = context.folder
+    if any(warning_code(text) in _ABSENCE_CODES for text in folder.warnings()):
+        return True
+    senders = {entry["client"] for entry in folder.records("ledger") if entry["arrays"]}
+    return not senders.issuperset(context.clients)
+
+
 def report_lost_classes(
     context: RunContext,
     students: Sequence[Path],
@@ -86,8 +97,7 @@ def report_lost_classes(
     is_taught = find_declared(teachers, abstentions=0.5)  # The others may have taught nothing.
     if is_taught is None:
         # With two classes, a student that never predicts the rare one may still rank its risk.
-        has_absence = any(warning_code(w) in _ABSENCE_CODES for w in context.folder.warnings())
-        is_taught = is_counted | (not has_absence or len(is_counted) == 2)
+        is_taught = is_counted | (len(is_counted) == 2 or not _has_absence(context))
     if not is_taught.all():
         is_taught |= _server_classes(context)
     if is_taught.all():

@@ -11,6 +11,7 @@ from sklearn.naive_bayes import MultinomialNB
 from sklearn.pipeline import make_pipeline
 
 import fedkd
+from clients.teachers.classifier_client import ClassifierClient
 from fedkd.app.deploy.status import read_status
 from fedkd.app.deploy.students import fetch
 from fedkd.models.serialization import read_card, read_lost_classes, update_readme
@@ -53,10 +54,18 @@ def lose_client(federation, name, stage):
 
 
 @pytest.mark.slow
-def test_job_waits_for_the_only_teacher_of_a_class(federation):
-    lose_client(federation, "c", "predict")
-    assert "odd" in federation.job.error
-    federation.offline.clear()
+def test_job_waits_for_the_only_teacher_of_a_class(federation, monkeypatch):
+    predict = ClassifierClient.predict
+
+    def fail_at_c(self, *arguments, **options):
+        assert self.client.config.name != "c", "The model is down."
+        return predict(self, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ClassifierClient, "predict", fail_at_c)
+        patch.setattr("clients.refusals.MAX_STEP_FAILURES", 1)  # It also waits for a paused client.
+        assert federation.work(6) == "waiting" and "odd" in federation.job.error
+    assert "errors.log" in "".join(read_status(federation.state("c").parent).notes)
     assert (federation.work(), federation.job.shortfall) == ("completed", [])
     student = fedkd.load_student(federation.run.main_student)
     assert list(student.predict([CLASSES["odd"]])) == ["odd"]
