@@ -69,6 +69,7 @@ def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, mo
     assert all(opening in view for view in (summary, card, result.report.read_text("utf-8")))
     assert "differ too much" not in summary
     shutil.rmtree("runs")
+    assert [client.name for client in fedkd.plan("job/job.toml").clients] == list(names["sites"])
     job = load_scenario(Path("job/job.toml"))
     assert job.plan.algorithm.is_bounded and len(server_setup(job, 0).public.transfer) >= len(
         unseen

@@ -16,7 +16,7 @@ from fedkd.app.prepare.parent_overlap import Lineage
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.clients_config import NATURAL_PARTITIONS
 from fedkd.data.samples import concat_datasets, format_truncated
-from fedkd.data.split.exposure import COPY, GIVEN, NEIGHBOR, describe_exposure, find_seen
+from fedkd.data.split.exposure import COPY, HELD_OUT, NEIGHBOR, describe_exposure, find_seen
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
 from fedkd.data.split.holdout import SEEN, TESTED
 from fedkd.errors import Notice
@@ -102,9 +102,10 @@ def _find_doubts(
     names = [client.name for client, known in zip(clients, is_trained, strict=True) if known]
     if scenario.clients.partition.by not in NATURAL_PARTITIONS:  # All share the same files.
         is_trained = [any(is_trained)] * len(clients)
+    is_held_out = np.isin(exposure, (HELD_OUT, NEIGHBOR))
     subject = "teachers" if len(names) > 1 else "teacher"
     yield Doubt(
-        np.repeat(is_trained, [len(client.test) for client in clients]) & (exposure != GIVEN),
+        np.repeat(is_trained, [len(client.test) for client in clients]) & is_held_out,
         f"come from files that the {subject} of {format_truncated(names)} may have been trained on",
         "Give each site a separate test split, which its teacher has not seen.",
     )

@@ -11,7 +11,6 @@ from fedkd.data.config import DataConfig
 from fedkd.data.samples import Samples
 from fedkd.data.split.corpus import Corpus, load_unlabeled
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
-from fedkd.data.split.partition import numbered_clients
 from fedkd.data.split.server_data import ServerDataset, split_server_data
 from fedkd.data.split.transfer import TransferSplit, held_out_start, unique_indices
 from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
@@ -41,7 +40,7 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
             undefined.
     """
     data = scenario.data
-    names = numbered_clients(scenario.clients.count)
+    names = scenario.placeholder_clients()
     teachers = parse_teachers(scenario.plan.teacher, names)
     for teacher in teachers:
         if not isinstance(teacher, PretrainedTeacher) and scenario.plan.has_client_data:

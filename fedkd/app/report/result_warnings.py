@@ -9,10 +9,12 @@ from fedkd.app.report.summary import Summary
 from fedkd.app.report.summary_text import local_baseline
 from fedkd.data.samples import format_truncated
 from fedkd.errors import Notice
+from fedkd.federation.privacy.allow_list import DEFAULTS, is_allowed
 from fedkd.metrics.site_scores import PERSONALIZED, STUDENT
 from fedkd.results.formatting import format_number
 from fedkd.results.seed_result import SeedResult
 from fedkd.results.seed_warnings import noise_remedy, warning_code, with_codes
+from fedkd.results.stored_settings import read_scenario_values
 
 ECE_WARNING_THRESHOLD = 0.1
 
@@ -140,8 +142,10 @@ def _describe_calibration(summary: Summary, result: SeedResult) -> Iterator[str]
     num_test = sum(client.get("num_test", 0) for client in result.clients.values())
     margin = num_test**-0.5 if num_test and not result.num_folds else 0.0
     if ece and ece.mean - max(ece.bootstrap_error or 0.0, margin) >= ECE_WARNING_THRESHOLD:
-        lacks_consent = result.has_anchored_rounds and not result.has_validated_rounds
-        remedy = 'pass `share="validation"` or ' if lacks_consent else ""
+        privacy = read_scenario_values(result.folder.scenario).get("privacy", {})
+        has_consent = is_allowed(privacy.get("allow", [DEFAULTS]), "validation", deployed=False)
+        could_validate = not (has_consent or math.isfinite(summary.students[0].epsilon))
+        remedy = 'pass `share="validation"` or ' if could_validate else ""
         text = (
             f"The shared student is miscalibrated (ECE {ece.mean:.3f}). Each site’s personalized "
             f"model is calibrated on that site’s labels. For the shared one, {remedy}run "

@@ -263,8 +263,7 @@ def _split(
     warnings += notices
     ordered = find_time_order([private]) if data.cv and uses_dp else corpus.ordered_domains
     trained = [private, server_data.samples] if server_data else [private]
-    # Any other split has kept near copies together.
-    is_seen = find_seen(test, trained, finds_near=uses_dp or corpus.has_given_test_set)
+    is_seen = find_seen(test, trained, finds_near=_splits_near_copies(corpus, data, dp=uses_dp))
     exposure = describe_exposure(test, np.array(corpus.is_held_out, bool), is_seen, ordered)
     datasets = tuple(
         ClientDataset(
@@ -317,6 +316,16 @@ def _split(
         uses_dp=uses_dp,
         ordered_domains=ordered,
     )
+
+
+def _splits_near_copies(corpus: Corpus, data: DataConfig, *, dp: bool) -> bool:
+    """Whether near copies may be on both sides, since DP or the user has made a split.
+
+    A named dataset's published split is taken as it is, so that its scores compare with others'.
+    """
+    sources = resolve_sources(data.source) if corpus.has_given_test_set else ()
+    is_users = any(source.entry is None and (source.files or source.tables) for source in sources)
+    return is_users or (dp and any(corpus.is_held_out))
 
 
 def _fold_keys(private: Samples) -> tuple[tuple[str, ...], list[Notice]]:

@@ -497,7 +497,7 @@ def test_exported_topic_job_gives_the_simulated_topics(has_public, monkeypatch):
     shutil.rmtree("job")
     simulated.export_job("job")
     if has_public:
-        shutil.move("public.csv", "job")
+        Path("public.csv").unlink()  # The job has its own copy.
     enroll()
     job = submit()
     assert len(job.public[0].transfer) == 50 * has_public

@@ -19,7 +19,6 @@ from fedkd.data.readers.conforming import select_input_columns
 from fedkd.data.samples import Samples, format_truncated
 from fedkd.data.schema import DataSchema
 from fedkd.data.split.federated_data import ClientDataset, FederatedData
-from fedkd.data.split.partition import numbered_clients
 from fedkd.data.types import get_input_type
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
@@ -81,7 +80,7 @@ def build_empty_federation(scenario: Scenario, seed: int) -> FederatedData:
         classes = declared[data.label_column].levels
     classes = check_classes(classes or ())
     empty = Samples.of(_empty_inputs(scenario, declared))
-    names = numbered_clients(scenario.clients.count)
+    names = scenario.placeholder_clients()
     clients = tuple(ClientDataset(name, empty, empty) for name in names)
     server, warnings = load_server_data(scenario, classes, empty, seed)
     return FederatedData(classes, values, None, clients, empty, warnings, server)
