@@ -10,6 +10,7 @@ from uuid import uuid4
 from fedkd._utils.user_code import RunFunctions
 
 SESSION_MODULE = "__session__"  # pseudo-module in `teacher.function`
+LOCAL_PREFIX = "local_"  # of a name there, if it stands for a model that computes on this machine
 FRESH_PREFIX = "fresh-"  # marks a version that also applies to built-in code
 
 

@@ -70,7 +70,8 @@ class TransferConfig(BaseTransferConfig):
         description="Maximum number of samples to derive from the public ones and add to them. "
         "Teachers predict these too, so they count toward uploads, quotas and PATE's budget. By "
         "default, anchored rounds and a table's private votes top up a small public set to 4,000 "
-        "queries, except with images, fine-tuning or pretrained teachers. 0 turns that off. "
+        "queries, except with images, fine-tuning or a function as a teacher. Up to 32 new texts "
+        "mention each class whose name is a word, even in a large set. 0 turns that off. "
         "To turn it on in those cases, set about four per public sample.",
     )
 

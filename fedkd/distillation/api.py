@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import torch
-from torch import Tensor
 
 from fedkd._utils.array_checks import as_non_negative
 from fedkd._utils.arrays import AnyArray, Float32Array
@@ -33,7 +32,6 @@ from fedkd.data.types.spec import InputSpec
 from fedkd.data.types.table import TableRows
 from fedkd.distillation.augmentation import (
     AugmentedSet,
-    augment,
     unwrap,
 )
 from fedkd.distillation.classifier import TrainedClassifier
@@ -51,6 +49,7 @@ from fedkd.distillation.teachers import (
     check_columns,
     find_label_type,
 )
+from fedkd.distillation.top_up import add_samples
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
 from fedkd.generators import Generator
 from fedkd.methods import Method
@@ -65,7 +64,6 @@ from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.serialization import save_calibration
 from fedkd.models.standalone import make_standalone
 from fedkd.models.teachers.class_names import as_names
-from fedkd.models.teachers.fitted_columns import needed_columns
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.queries import Queries
@@ -130,7 +128,7 @@ def distill(
     cost: Any = None,
     embeddings: Any = None,
     head_weights: Any = None,
-    num_augmented: int = 0,
+    num_augmented: int | None = None,
     epochs: int | None = None,
     learning_rate: float | None = None,
     batch_size: int | None = None,
@@ -187,7 +185,9 @@ def distill(
             shape (num_samples, dim).
         head_weights: For LELP's null-space projection, the weight of each teacher's output layer,
             shape (num_classes, dim).
-        num_augmented: Number of samples that ``augment`` adds before the teachers predict.
+        num_augmented: Number of samples that ``augment`` adds before the teachers predict. By
+            default, texts are topped up to 4,000 and with the classes' names, unless a teacher is
+            an array or a function, which may charge, or the student is fine-tuned or a module.
         epochs: Maximum number of epochs. Training stops early based on held-out soft labels.
         learning_rate: Initial learning rate. Training defaults depend on the student.
         batch_size: Number of samples per optimizer step. Your own modules, whether student or
@@ -221,11 +221,24 @@ def distill(
     follow_ups = {"embeddings": embeddings, "head_weights": head_weights}
     _check_arguments(method, {"cost": cost, "bias": bias, **follow_ups})
     teachers = by_teacher(teachers, "teachers")
+    is_fixed = isinstance(transfer, AugmentedSet) or any(
+        value is not None for value in (odds, *follow_ups.values())
+    )
     transfer, num_given = _unwrap_transfer(transfer)
     schema = DataSchema.read(schema) if isinstance(schema, str | Path) else schema
     columns = default_columns(transfer, input_column, schema)
-    is_fixed = num_given or any(value is not None for value in (odds, *follow_ups.values()))
-    added = _augment(transfer, num_augmented, teachers, columns, seed=seed, is_fixed=bool(is_fixed))
+    if class_names is None:
+        class_names = cost.columns if isinstance(cost, pd.DataFrame) else find_labels(cost)
+    added = add_samples(
+        transfer,
+        0 if generator and num_augmented is None else num_augmented,
+        teachers,
+        student=student,
+        class_names=class_names,
+        columns=columns,
+        seed=seed,
+        is_fixed=is_fixed,
+    )
     transfer = added.samples
     num_generated = num_given + added.num_augmented
     inputs = _read_transfer_inputs(transfer, columns)
@@ -246,8 +259,6 @@ def distill(
     sizes = None if sizes is None else list(by_teacher(sizes, "sizes", teachers).values())
     arrays = {"sizes": sizes, "odds": align_columns("odds", odds, list(teachers))}
     arrays |= {"bias": bias, "class_counts": class_counts, "class_prior": class_prior}
-    if class_names is None:
-        class_names = cost.columns if isinstance(cost, pd.DataFrame) else find_labels(cost)
     _check_before_queries(arrays, len(inputs), list(teachers), class_names)
     _check_classes(class_names, cost, pos_label)
     _check_generator(generator, class_names)
@@ -471,36 +482,6 @@ def _check_device(device: str | torch.device | None, config: TrainableModel) -> 
     is_movable = not config.cpu_only and config.model != "encoder"
     if torch.device("cpu" if device is None else device).type != "cpu" and not is_movable:
         raise ArgumentError(f"$key must be 'cpu' for a {config.model!r} student.", key="device")
-
-
-def _augment(
-    transfer: Any,
-    count: int,
-    teachers: Mapping[Any, Any],
-    columns: list[str],
-    *,
-    seed: int,
-    is_fixed: bool,
-) -> AugmentedSet:
-    """Augment the transfer set as requested, unless other arguments already describe its rows."""
-    if not count:
-        return AugmentedSet(transfer, 0)
-    tables = np.ndarray | Tensor | pd.DataFrame | list | tuple
-    is_fixed = is_fixed or any(isinstance(teacher, tables) for teacher in teachers.values())
-    if is_fixed:
-        message = (
-            "$key cannot add samples to given predictions, odds, embeddings or augmented data."
-        )
-        hint = "Call `fedkd.augment` first, compute these for its `samples`, and pass its result."
-        raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
-    for teacher in teachers.values():
-        features = needed_columns(teacher, columns)
-        missing = [name for name in features if name not in columns]
-        if missing and isinstance(transfer, pd.DataFrame):
-            message = f"$key only generates the input columns, but a teacher also reads {missing}."
-            hint = "Add them to `input_column`, or remove `num_augmented`."
-            raise ArgumentError(message, key="num_augmented", value=count, hint=hint)
-    return augment(transfer, count, input_column=columns, seed=seed)
 
 
 def _check_transfer(samples: Any, student: TrainableModel) -> Summary | None:

@@ -1,6 +1,6 @@
 """Augmentation of an in-memory transfer set, in the format that the user's own models take."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from numbers import Integral
 from typing import Any
@@ -39,6 +39,7 @@ def augment(
     transfer: Any,
     num_augmented: int | None = None,
     *,
+    class_names: Sequence[Any] = (),
     input_column: str | Sequence[str] = "text",
     seed: int = 0,
 ) -> AugmentedSet:
@@ -52,6 +53,8 @@ def augment(
         transfer: Texts, PIL images, a DataFrame or an array of shape (num_samples, num_features).
         num_augmented: Number of samples to draw, before duplicates are dropped. The default is
             four per original, up to 8,000.
+        class_names: The classes. Up to 32 of the new texts mention each one that is a word, which
+            helps most if the texts are from another domain.
         input_column: The input column of a DataFrame or Dataset, or a list for tables.
         seed: Seed of the augmentation.
 
@@ -74,11 +77,19 @@ def augment(
     if num_augmented == 0:
         return AugmentedSet(transfer, 0)
     transfer = read_transfer(transfer)
-    result = _try_augment(transfer, num_augmented, default_columns(transfer, input_column), seed)
+    columns = default_columns(transfer, input_column)
+    result = _try_augment(transfer, num_augmented, columns, _as_strings(class_names), seed)
     if result is None:
         hint = "Use texts, table rows or PIL images."
         raise ArgumentError("$key cannot be augmented.", key="transfer", hint=hint)
     return result
+
+
+def _as_strings(class_names: Any) -> list[str]:
+    if isinstance(class_names, str) or not isinstance(class_names, Iterable):
+        message = "$key must be a list of classes, got $value."
+        raise ArgumentError(message, key="class_names", value=class_names)
+    return list(dict.fromkeys(map(str, class_names)))
 
 
 def unwrap(transfer: Any) -> tuple[Any, int]:
@@ -89,7 +100,7 @@ def unwrap(transfer: Any) -> tuple[Any, int]:
 
 
 def _try_augment(
-    transfer: Any, count: int | None, columns: list[str], seed: int
+    transfer: Any, count: int | None, columns: list[str], class_names: list[str], seed: int
 ) -> AugmentedSet | None:
     """Run :func:`augment`, but return None if the inputs cannot be augmented.
 
@@ -97,6 +108,7 @@ def _try_augment(
         transfer: The user's transfer set.
         count: Number of samples to draw, or None for the default.
         columns: The input columns of a DataFrame or Dataset.
+        class_names: The classes that new texts may mention.
         seed: Seed of the augmentation.
     """
     samples = (
@@ -117,7 +129,7 @@ def _try_augment(
             result = _augment_table(pd.DataFrame(samples), count, seed).to_numpy(copy=True)
             result = torch.from_numpy(result) if isinstance(transfer, torch.Tensor) else result
         return AugmentedSet(result, len(result) - len(samples))
-    new = augmented_samples(inputs, count, seed)
+    new = augmented_samples(inputs, count, seed, class_names=class_names)
     if new is None:
         return None
     if inputs is transfer:

@@ -9,23 +9,31 @@ Once augmented, it has these parts, in order:
 - augmented samples
 
 Augmented samples derive from the second part alone, so that a student never trains on a variant of
-a sample that validates or evaluates it.
+a sample that validates or evaluates it. Some augmented texts mention a class's name, which is often
+the only word of that class that few or foreign texts would otherwise lack. The names reveal
+nothing new, since every client and the student have them.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import regex
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.seeds import make_rng
 from fedkd.aggregation.ensemble import Ensemble
 from fedkd.aggregation.instance_weights import known_samples
-from fedkd.data.config import DataConfig
+from fedkd.data.class_overlap import names_as_words
+from fedkd.data.config import TOP_UP_SIZE, DataConfig
 from fedkd.data.split.transfer import held_out_start
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.text import Texts
 from fedkd.models.training.trainer import MIN_VALIDATION_SAMPLES
 
 MAX_VALIDATION_SAMPLES = 500
+MENTIONS_PER_CLASS = 32
+_WORD = regex.compile(r"[\p{L}\p{M}]{2,}|\p{Han}")
 
 
 @dataclass(frozen=True)
@@ -71,8 +79,32 @@ class StudentSamples:
         return originals if len(originals) else indices
 
 
+def top_up_size(inputs: Inputs, class_names: Sequence[str]) -> int:
+    """Return the default number of samples to add. Even many texts get the classes' names."""
+    num_mentions = MENTIONS_PER_CLASS * len(class_phrases(class_names)) * isinstance(inputs, Texts)
+    return max(TOP_UP_SIZE - len(inputs), min(num_mentions, TOP_UP_SIZE))
+
+
+def class_phrases(class_names: Sequence[str]) -> list[str]:
+    """Return the names that have a word of their own, in an order that is not that of the classes.
+
+    Example:
+        >>> class_phrases(["TopUp", "lost_card", "7", "B"]), class_phrases(["LABEL_0", "LABEL_1"])
+        (['lost card', 'top up'], [])
+    """
+    words = {phrase: set(_WORD.findall(phrase)) for phrase in names_as_words(class_names)}
+    shared = set.intersection(*words.values()) if words else set()
+    return sorted(phrase for phrase in words if words[phrase] - shared)
+
+
 def augmented_samples(
-    inputs: Inputs, count: int, seed: int, *, num_held_out: int = 0, exclude: Inputs | None = None
+    inputs: Inputs,
+    count: int,
+    seed: int,
+    *,
+    class_names: Sequence[str] = (),
+    num_held_out: int = 0,
+    exclude: Inputs | None = None,
 ) -> Inputs | None:
     """Generate new samples from the part of a transfer set that students train on.
 
@@ -80,6 +112,7 @@ def augmented_samples(
         inputs: The original transfer set.
         count: Number of samples to draw. Duplicates are then dropped.
         seed: Run seed.
+        class_names: The classes. Up to 32 of the new texts mention each one that is a word.
         num_held_out: Number of trailing ``inputs`` that stand in for a missing test set.
         exclude: Further samples, such as the test set, that no new one may duplicate.
 
@@ -88,9 +121,14 @@ def augmented_samples(
     """
     stop = len(inputs) - num_held_out
     sources = inputs[StudentSamples.of(stop, count).num_val : stop]
-    augmented = sources.augment(count, make_rng(seed, "", 0, "augment"))
+    rng = make_rng(seed, "", 0, "augment")
+    augmented = sources.augment(count, rng)
     if augmented is None:
         return None
+    if isinstance(sources, Texts) and (phrases := class_phrases(class_names)):
+        mentions = sources.mention(phrases, min(count, MENTIONS_PER_CLASS * len(phrases)), rng)
+        # Shuffle the two kinds, since a quota may cut the list short.
+        augmented = augmented[len(mentions) :].concat([mentions])[rng.permutation(count)]
     unique = {key: index for index, key in enumerate(augmented.duplicate_keys())}
     taken = {*inputs.duplicate_keys(), *(() if exclude is None else exclude.duplicate_keys())}
     return augmented[[index for key, index in unique.items() if key not in taken]]

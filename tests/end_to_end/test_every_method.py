@@ -92,7 +92,9 @@ def test_every_method_trains_a_student_that_beats_chance(scenario):
 def test_augment_generates_the_samples_of_a_scenario(scenario):
     expected = scenario.task["transfer"]
     assert expected.num_augmented > 500
-    samples = fedkd.augment(expected.samples[:150]).samples
+    samples = fedkd.augment(
+        expected.samples[:150], class_names=scenario.task["class_names"]
+    ).samples
     test = set(scenario.folder.public_inputs("test"))  # which a scenario also leaves out
     assert [text for text in samples if text not in test] == expected.samples
 

@@ -16,7 +16,7 @@ from torch import nn
 from torch.fx import GraphModule
 
 from fedkd._utils.random_state import own_random_state
-from fedkd._utils.session import SESSION_MODULE, Session
+from fedkd._utils.session import LOCAL_PREFIX, SESSION_MODULE, Session
 from fedkd._utils.user_code import (
     STOCK_TAG,
     Function,
@@ -38,6 +38,7 @@ from fedkd.models.determinism import fork_rng
 from fedkd.models.modules.copying import copy_module
 from fedkd.models.modules.model import FACTORY_ARGUMENTS, call_factory
 from fedkd.models.teachers.brought import can_answer
+from fedkd.models.teachers.locality import is_local
 from fedkd.models.teachers.text_classifier import is_text_adapter
 from fedkd.models.teachers.user_tables import merge_layouts
 
@@ -206,7 +207,8 @@ def bind_teachers(values: Table, session: Session, suffix: str = "") -> None:
         if can_answer(function):
             named = function.__self__ if inspect.ismethod(function) else function
             title = getattr(named, "__name__", type(named).__name__)
-            name = names.setdefault(id(function), re.sub(r"\W", "", f"{title}_{index}{suffix}"))
+            name = re.sub(r"\W", "", f"{title}_{index}{suffix}").replace(LOCAL_PREFIX, "local")
+            name = names.setdefault(id(function), LOCAL_PREFIX * is_local(function) + name)
             session.functions[name] = function
             table.update(model="callable", function=f"{SESSION_MODULE}:{name}")
 

@@ -249,10 +249,12 @@ def _bag_of_words_advice(scenario: Scenario, num_transfer: int) -> Iterator[Noti
     if scenario.student.model != "bow" or not scenario.plan.has_student:
         return
     if num_transfer < SMALL_TRANSFER_SIZE:
+        can_augment = scenario.plan.data.transfer.num_augmented == 0 and not scenario.plan.sampling
+        more = ", derive more with `data.transfer.num_augmented`," if can_augment else ""
         yield Notice(
             f"The transfer set has only {num_transfer} samples. A bag-of-words student learns "
             "only the words in them, so it can be far less accurate than its teachers. "
-            "Add samples or set `student.model = 'encoder'`.",
+            f"Add samples{more} or set `student.model = 'encoder'`.",
             code="small_transfer_set",
         )
 

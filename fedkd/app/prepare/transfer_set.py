@@ -1,7 +1,7 @@
 """Augment a scenario's transfer set, and warn if it is too small or off-domain."""
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 
@@ -10,7 +10,6 @@ from fedkd.app.prepare.forecast.privacy_units import seeds_per_budget
 from fedkd.app.scenario.choices.top_up import obstacle_to_top_up
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.generators import IMAGE_ADVICE, choose_generator
-from fedkd.data.config import TOP_UP_SIZE
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.split.federated_data import FederatedData, PublicSets
 from fedkd.data.types import concat_inputs
@@ -53,7 +52,7 @@ def augment_transfer_set[Data: (FederatedData, PublicSets)](
     data = replace(data, warnings=(*data.warnings, *notices))
     if not scenario.plan.has_client_data:  # Clients repeat the draw, and lack the test set.
         test = test[:0]
-    augmented = draw_augmented(inputs, test, scenario, seed)
+    augmented = draw_augmented(inputs, test, data.class_names, scenario, seed)
     if augmented is None:
         return data
     # A job is not shortened: it is created without the sites' sizes and quotas.
@@ -93,12 +92,15 @@ def _num_usable(scenario: Scenario, data: FederatedData, augmented: Inputs) -> i
     return bisect_right(range(1, len(augmented) + 1), count_refusals(0), key=count_refusals)
 
 
-def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) -> Inputs | None:
+def draw_augmented(
+    inputs: Inputs, test: Inputs, class_names: Sequence[str], scenario: Scenario, seed: int
+) -> Inputs | None:
     """Return a scenario's augmented samples, if any. Deployed clients repeat this to verify them.
 
     Args:
         inputs: The original transfer set.
         test: Inputs of the test set, which no new sample may duplicate.
+        class_names: The job's classes.
         scenario: The scenario.
         seed: Seed of the run.
 
@@ -106,15 +108,19 @@ def draw_augmented(inputs: Inputs, test: Inputs, scenario: Scenario, seed: int) 
         ScenarioError: If the scenario asks to augment inputs that cannot be augmented.
     """
     count = scenario.plan.data.transfer.num_augmented
+    if count == 0:
+        return None
+    from fedkd.methods import transfer  # noqa: PLC0415  # imports PyTorch
+
     # The plan cannot tell that a user's module reads images, which it would not top up.
     if scenario.plan.tops_up and inputs.name != "image":
-        count = max(TOP_UP_SIZE - len(inputs), 0)
+        count = transfer.top_up_size(inputs, class_names)
     if not count:
         return None
-    from fedkd.methods.transfer import augmented_samples, student_samples  # noqa: PLC0415
-
-    held_out = student_samples(scenario.data, len(inputs), 0).held_out
-    augmented = augmented_samples(inputs, count, seed, num_held_out=len(held_out), exclude=test)
+    held_out = transfer.student_samples(scenario.data, len(inputs), 0).held_out
+    augmented = transfer.augmented_samples(
+        inputs, count, seed, class_names=class_names, num_held_out=len(held_out), exclude=test
+    )
     if augmented is None and not scenario.plan.tops_up:
         message = f"$key is $value, but {inputs.name!r} inputs cannot be augmented. Remove it."
         raise ScenarioError(message, key="data.transfer.num_augmented", value=count)

@@ -99,8 +99,12 @@ def export_job(
     simulated = load_run_scenario(run.scenario).experiments[0]
     values = simulated.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude_none=True)
     notices = _remove_simulation(values, simulated, run)
-    notices += _leave_teachers_to_sites(values.get("teacher", {}))
+    own_teachers = list(_leave_teachers_to_sites(values.get("teacher", {})))
+    notices += own_teachers
     _keep_public_data(values, simulated)
+    if isinstance(simulated, Scenario) and not simulated.plan.tops_up and own_teachers:
+        # The job no longer tells that a teacher is a function, which may charge for each query.
+        values["data"]["transfer"].setdefault("num_augmented", 0)
     schema = None
     with TemporaryDirectory() as temporary:
         schema_file = Path(temporary, SCHEMA_FILE)

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from itertools import chain
+from itertools import chain, cycle
 from pathlib import Path
 from typing import Any, BinaryIO, ClassVar, Self
 
@@ -12,6 +12,9 @@ from fedkd._utils.arrays import Int64Array
 from fedkd.data.types.base import Inputs
 from fedkd.errors import ArgumentTypeError, DataError
 from fedkd.text import detokenize, html_to_text, normalize_text, split_words, to_text
+
+MAX_CONTEXT_WORDS = 8  # around a phrase, which more would drown
+KEPT_WORD_FRACTION = 0.8  # of a phrase, so that a student also learns each word by itself
 
 
 class _TextInputs(tuple[Any, ...], Inputs):
@@ -96,12 +99,25 @@ class Texts(_TextInputs):
 
     def augment(self, count: int, rng: np.random.Generator) -> Self:
         """Join random word spans, up to half a text, of two texts (cf. Tang et al., 2019)."""
-        sources = [split_words(t) or [""] for t in self[rng.integers(len(self), size=2 * count)]]
+        spans = self._draw_spans(2 * count, rng)
+        return type(self)(detokenize(spans[i] + spans[count + i]) for i in range(count))
+
+    def mention(self, phrases: Sequence[str], count: int, rng: np.random.Generator) -> Self:
+        """Put most words of each phrase in turn into a few consecutive words of a random text."""
+        texts = []
+        for span, phrase in zip(self._draw_spans(count, rng), cycle(map(split_words, phrases))):
+            context = span[:MAX_CONTEXT_WORDS]
+            words = [word for word in phrase if rng.random() < KEPT_WORD_FRACTION] or phrase
+            cut = rng.integers(len(context), endpoint=True)
+            texts.append(detokenize([*context[:cut], *words, *context[cut:]]))
+        return type(self)(texts)
+
+    def _draw_spans(self, count: int, rng: np.random.Generator) -> list[list[str]]:
+        sources = [split_words(t) or [""] for t in self[rng.integers(len(self), size=count)]]
         lengths = np.array([len(words) for words in sources], np.int64)
         sizes = rng.integers(1, np.maximum(lengths // 2, 1), endpoint=True)
         starts = rng.integers(lengths - sizes, endpoint=True)
-        spans = [words[i : i + size] for words, i, size in zip(sources, starts, sizes, strict=True)]
-        return type(self)(detokenize(spans[i] + spans[count + i]) for i in range(count))
+        return [words[i : i + size] for words, i, size in zip(sources, starts, sizes, strict=True)]
 
     def content_free(self, count: int, rng: np.random.Generator) -> Self:
         """Draw words uniformly from the vocabulary, and lengths from those of the texts."""

@@ -1,15 +1,21 @@
 """A small public set is topped up by default, unless that is unfair, expensive or refused."""
 
 import numpy as np
+import pandas as pd
 import pytest
+from sklearn.feature_extraction.text import CountVectorizer
+from sklearn.naive_bayes import MultinomialNB
+from sklearn.pipeline import make_pipeline
 from torch import nn
 
+import fedkd
 from fedkd import register
 from fedkd.app.prepare.classifier_data import build_federation
 from fedkd.app.run.task_type import make_plan
 from fedkd.app.scenario.load import load_scenario
 from fedkd.data.types.text import Texts
 from fedkd.errors import PolicyError
+from fedkd.methods.transfer import augmented_samples, top_up_size
 from tests.app.deploy.federation import allow, set_policy
 from tests.app.deploy.jobs import approve, submit
 from tests.app.deploy.reviews import deploy_reviews
@@ -33,6 +39,7 @@ def scenario(folder, *changes):
         (ONLY_PROBABILITIES, True),
         ({"server.max_samples": 20}, True),
         ({"method": [{"name": "knot"}, {"name": "kd"}]}, True),
+        ({"teacher": {"model": "frozen", "name": "north.joblib"}}, True),
         ({KEY: 0}, False),
         ({"data.transfer.from": "synthetic"}, False),
         ({"algorithm.rounds": 1}, False),
@@ -56,6 +63,33 @@ def test_rows_of_a_comparison_get_the_same_queries(tmp_path):
     for experiment in both.experiments:
         stored = load_scenario(write_scenario(tmp_path / "row.toml", experiment))
         assert len(build_federation(stored, 0).transfer) == 30
+
+
+def test_class_names_give_the_same_queries_in_any_order():
+    texts = Texts(f"hello number {index}" for index in range(4000))
+    names = ["LostCard", "refund", "7"]
+    count = top_up_size(texts, names)
+    added = augmented_samples(texts, count, 0, class_names=names)
+    assert count == 64 and added == augmented_samples(texts, count, 0, class_names=names[::-1])
+    assert all({"lost", "card", "refund"} & set(text.split()) for text in added)
+    assert top_up_size(texts, ["LABEL_0", "LABEL_1"]) == 0
+
+
+@pytest.mark.parametrize("is_function", [False, True])
+def test_only_a_local_teacher_is_asked_more_by_default(is_function, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    rows = pd.DataFrame({"text": [f"my {w} {i}" for i in range(30) for w in ("refund", "login")]})
+    rows["label"] = ["refund", "login"] * 30
+    model = make_pipeline(CountVectorizer(), MultinomialNB()).fit(rows.text, rows.label)
+    teacher = (lambda texts: model.predict_proba(texts)) if is_function else model  # noqa: PLW0108
+    public = [f"hello number {index}" for index in range(20)]
+    student = fedkd.distill(teacher, public, class_names=model.classes_ if is_function else None)
+    assert (student.score(["refund", "login"], ["refund", "login"]) == 1) != is_function
+
+    table = {"model": teacher, "class_names": ["login", "refund"]}
+    data = {"source": rows, "transfer": {"source": public}}
+    plan = fedkd.plan({"data": data, "clients.count": 2, "teacher": table})
+    assert plan.scenario.plan.tops_up != is_function
 
 
 def test_small_clients_get_the_top_up_too(tmp_path):
