@@ -80,7 +80,7 @@ def evaluate_on_clients(
     try:
         context.find_clients()
     except QuorumError as error:
-        message = f"No client is available to evaluate the student. {error}"
+        message = f"No site is available to evaluate the student. {error}"
         dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in context.clients if client in dispatcher.nodes]
     received = _send_student(dispatcher, student, connected, generator or {})
@@ -115,7 +115,7 @@ def _covered_clients(context: RunContext, clients: Sequence[str]) -> list[str]:
     uncovered = [name for name in clients if EVALUATION not in policies[name].served_statistics]
     if uncovered:
         text = (
-            f"{len(uncovered)} clients keep the student's test metrics to themselves, because no "
+            f"{len(uncovered)} sites keep the student's test metrics to themselves, because no "
             "privacy budget is left for them. To reserve a share, use the 'gaussian' mechanism "
             "with `privacy.statistics = [{ name = 'evaluation' }]`."
         )

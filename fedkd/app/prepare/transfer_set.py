@@ -191,7 +191,7 @@ def _suggest_synthetic(
         text = (
             f"{'Unrelated' if is_off_domain else f'Only {size}'} public samples probably give a "
             "worse student than none. Remove `data.transfer` to draw synthetic queries, for which "
-            "the clients also send statistics."
+            "the sites also send statistics."
         )
         yield Notice(text, code="weak_public_set", shareable=True, count=size)
 

@@ -96,6 +96,7 @@ def opening_html(results: Sequence[SeedResult], summary: Summary) -> str:
     sentence, *caveats = (
         *federated_headline(results),
         *(comparison_headline(summary, rows) if is_comparison else headline(summary)),
+        *filter(None, [results[0].unfair_samples]),
         *describe_folds(results),
     )
     plots: list[ForestPlot] = []
