@@ -66,6 +66,7 @@ from fedkd.models.standalone import make_standalone
 from fedkd.models.teachers.class_names import as_names
 from fedkd.models.training.trainer import History
 from fedkd.pipeline.fitting import StudentSetup
+from fedkd.pipeline.lost_classes import check_lost_classes, find_declared
 from fedkd.pipeline.queries import Queries
 from fedkd.pipeline.settings import PipelineSettings
 from fedkd.pipeline.student import TrainedStudent, default_positive, student_seed, train_student
@@ -348,7 +349,12 @@ def _train(
     if respond is not None:
         responses = {query.name: respond(query) for query in follow_up_queries(method, view, space)}
         view = replace(view, follow_ups=responses)
-    return train_student(method, view, space, replace(setup, positive=positive)), notices
+    student = train_student(method, view, space, replace(setup, positive=positive))
+    declared = find_declared(replies.predictions)
+    if declared is not None and not declared.all():
+        lost = check_lost_classes(student.classifier, setup.transfer, space.names, ~declared)
+        notices += [lost] if lost else []
+    return student, notices
 
 
 def _unwrap_transfer(transfer: Any) -> tuple[Any, int]:

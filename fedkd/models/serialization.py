@@ -181,7 +181,7 @@ def drop_lost_classes(folder: Path, class_names: Sequence[str], lost: Sequence[s
     file = folder / README_FILE
     listed = _list_classes(class_names), _list_classes(class_names, lost)
     write_text(file, file.read_text(encoding="utf-8").replace(*listed))
-    text = f"No client taught it {', '.join(map(markdown_code, lost))}. It gives such samples "
+    text = f"No teacher taught it {', '.join(map(markdown_code, lost))}. It gives such samples "
     update_readme(folder, {"Lost classes": f"{text}another class."}, {LOST_KEY: list(lost)})
 
 

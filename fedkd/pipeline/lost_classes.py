@@ -52,5 +52,5 @@ def check_lost_classes(
     is_lost = is_untaught & (np.bincount(answers, minlength=len(class_names)) == 0)
     if not (names := list(compress(class_names, is_lost))):
         return None
-    text = f"The student does not predict {format_truncated(names)}: no site has taught that."
+    text = f"The student does not predict {format_truncated(names)}, which no teacher taught it."
     return Notice(text, code="lost_classes", classes=names)

@@ -15,7 +15,7 @@ from fedkd.app.run.calibrate import calibrate_student
 from fedkd.data.class_table import ClassTable
 from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import Texts
-from fedkd.errors import FedkdError
+from fedkd.errors import FedkdError, FedkdWarning
 from fedkd.models.tabular.estimator import SklearnModel
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training.rare_features import drop_rare_features
@@ -113,6 +113,13 @@ def test_set_of_classes_is_in_the_ledger_and_never_sent_under_dp(epsilon):
 def test_unfitted_pipeline_trains_under_dp(share):
     (seed,) = fit(SITES, teachers=pipeline(), epsilon=8, share=share).seeds
     assert {"pate"} == {e["mechanism"][:4] for e in seed.records("ledger") if e["arrays"]}
+
+
+def test_distill_names_a_class_that_no_teacher_has():
+    with pytest.warns(FedkdWarning) as caught:
+        fedkd.distill(list(map(trained, SITES)), PUBLIC, class_names=[*NAMES, "odd"], epochs=5)
+    (lost,) = (w.message for w in caught if getattr(w.message, "code", "") == "lost_classes")
+    assert "odd" in str(lost)
 
 
 def test_distill_merges_saved_pipelines_without_being_told_the_classes():
