@@ -134,7 +134,8 @@ def test_deployed_client_without_a_teacher_personalizes_and_releases_nothing(tmp
     run_job(root, submit(root, "privacy.statistics=[{name='class_sums'}]", "student.epochs=10"))
     assert not any(client.rglob("teacher"))
     before = hash_directory(client, "state")
-    _, comparison = personalize_client(find_client(client, None, None), tmp_path / "local")
+    model, comparison = personalize_client(find_client(client, None, None), tmp_path / "local")
+    assert model.blend.temperature is not None, "no validation has checked this student"
     (site,) = comparison["clients"].values()
     assert set(site["scores"]) == {"own", "student", "personalized"}
     assert site["scores"]["personalized"]["accuracy"] > 0.7
