@@ -64,9 +64,9 @@ def test_unusable_rule_is_refused_at_once(student, arguments):
 
 
 def test_tuned_student_abstains_in_python_and_after_saving(student, tmp_path):
-    tuned = student.tune_threshold(TEXTS * 10, [7, 3, 5, 99] * 10, accuracy=0.9)
+    tuned = student.tune_threshold(TEXTS * 10, [7, 3, 5, 4] * 10, accuracy=0.9)
     assert tuned.predict(TEXTS).tolist() == [7, 3, 5, None]
-    assert tuned.score(TEXTS, [7, 3, 5, 99]) == 0.75
+    assert tuned.score(TEXTS, [7, 3, 5, 4]) == 0.75
     replace(tuned, reference=None).save(tmp_path / "saved")
     assert fedkd.load_student(tmp_path / "saved").predict(TEXTS).tolist() == [7, 3, 5, None]
 
