@@ -19,7 +19,7 @@ import pandas as pd
 if TYPE_CHECKING:
     from benchmarks.baselines.fine_tuning import Network
 
-PLAIN_BATCH_SIZE = 32  # about what fedkd's grows to at these sites
+PLAIN_BATCH_SIZE = 16  # as in fedkd
 FEDAVG_BATCH_SIZE = 32
 MAX_FEDAVG_ROUNDS = 12
 NUM_ROUNDS = 2  # after the first teachers, as in fedkd
