@@ -21,7 +21,7 @@ from fedkd.models.teachers.class_names import Names, SeenNames, as_names
 
 NamedProbs = tuple[Names | None, Float64Array]
 # A margin of 1 is what a support vector machine aims for, so it should mean a confident answer.
-# On four corpora and two tables, the best log loss of `LinearSVC` had a scale between 2 and 5.
+# On four corpora and two tables, the best log loss of `LinearSVC` had a scale between 2 and 6.
 MARGIN_SCALE = 3.5
 _TOLERANCE = 0.01  # of probabilities and their sum, which bfloat16 needs
 _MIN_LOGITS = 32  # So many logits are hardly ever all positive.
