@@ -41,7 +41,7 @@ def text_batches(
     encoded = dict(tokenizer(list(texts), truncation=True, **options))
     lengths = np.array(list(map(len, encoded["input_ids"])))
     if (empty := np.flatnonzero(lengths == 0)).size:
-        blank = [texts[index] for index in empty]
+        blank = [texts[index] for index in empty.tolist()]
         for rows, batch in unpadded_batches(tokenizer, blank, batch_size, **options):
             yield empty[rows].tolist(), batch
     similar = token_batches(np.flatnonzero(lengths), lengths, batch_size * TOKENS_PER_TEXT)
