@@ -15,9 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from fedkd._utils.arrays import Float64Array
+from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import CHECKSUM_FILE, list_files
+from fedkd._utils.files import CHECKSUM_FILE, list_files, write_array
 from fedkd._utils.remote_files import call_on_driver, fetch
 from fedkd._utils.shared_weights import link_directory, link_or_copy
 from fedkd.data.types.base import Inputs
@@ -26,6 +26,9 @@ from fedkd.errors import FedkdError, ReleaseError
 from fedkd.federation.privacy.config import sends_only_statistics
 from fedkd.federation.protocol.fields import Fields
 from fedkd.federation.protocol.messages import Metrics
+from fedkd.federation.run_directory import NESTING_FILE
+from fedkd.federation.site_teacher import site_nesting
+from fedkd.metrics.nested_classes import sum_nested
 from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
 from fedkd.models.combined import add_encoder_head
 from fedkd.models.determinism import flush_denormals, single_thread
@@ -64,7 +67,17 @@ def store_student_chunk(client: Client, fields: Fields) -> Metrics:
     """
     assert client.config.student is not None, "or else the input is not scheduled"
     model = parse_model(client.config.student, "student")
-    return receive_student(client, fields, client.folder, model, partial(_evaluate, client))
+    evaluate = partial(_evaluate, client, _read_nesting(client, fields))
+    return receive_student(client, fields, client.folder, model, evaluate)
+
+
+def _read_nesting(client: Client, fields: Fields) -> Int64Array | None:
+    """Return the classes that the server has found inside this client's own, if any."""
+    if not (data := fields.get("nesting")):
+        return None
+    if not isinstance(data, bytes) or len(data) != 4 * len(client.config.class_names):
+        raise ReleaseError("$key must have an entry for each class.", key="nesting")
+    return np.frombuffer(data, "<i4").astype(np.int64)
 
 
 def receive_student(
@@ -189,7 +202,7 @@ def _predict(student: Classifier, samples: Inputs, *, has_dp: bool) -> Float64Ar
         return trainer.predict_proba(student, inputs, batch_size=1)
 
 
-def _evaluate(client: Client) -> dict[str, Metrics]:
+def _evaluate(client: Client, nesting: Int64Array | None) -> dict[str, Metrics]:
     """Evaluate the student and the round 0 teacher on the local test set.
 
     Errors are only logged locally, and non-finite predictions are replaced by uniform ones, because
@@ -198,6 +211,8 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
     """
     metrics: dict[str, Metrics] = {"student": {"num_samples": 0}, "local_only": {"num_samples": 0}}
     try:
+        if nesting is not None:
+            write_array(client.folder / NESTING_FILE, nesting)
         test = client.load_private_data("test")
         if test:
             with single_thread():
@@ -206,6 +221,9 @@ def _evaluate(client: Client) -> dict[str, Metrics]:
                 )
                 probs = _predict(student, test.inputs, has_dp=bool(client.policy.protected_unit))
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
+            if not client.policy.protected_unit:  # One label could change all samples' scores.
+                nesting = site_nesting(client.folder, client.config)
+                probs = np.asarray(sum_nested(probs, test.label, nesting))
             metrics["student"] = score_predictions(probs, test.label.tolist())
             save_predictions(client, probs, test)
             # A client that sends only statistics has no teacher to evaluate.

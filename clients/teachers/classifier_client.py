@@ -21,6 +21,7 @@ from fedkd._utils.files import read_json, write_json
 from fedkd._utils.gradient_steps import UNKNOWN, count_steps
 from fedkd._utils.remote_files import fetch
 from fedkd._utils.seeds import make_rng
+from fedkd.aggregation.class_sets import find_answered_classes
 from fedkd.aggregation.ensemble import smooth_probs
 from fedkd.aggregation.priors import prior_correction_factors
 from fedkd.aggregation.weights import bias_vector
@@ -211,7 +212,11 @@ class ClassifierClient:
         # Class frequencies already tell the server how far to trust the teacher on each class.
         if set_name == "transfer" and "class_prior" not in arrays and self._declares_classes:
             classes = np.array(self._cached(f"classes-{public_id[:16]}", self._find_classes))
-            if classes.any() and not classes.all():
+            pretrained = get_pretrained_teacher(self.client)
+            nesting = pretrained.nesting(self.client.config.class_names) if pretrained else None
+            if classes.any() and nesting is not None and (nesting >= 0).any():
+                arrays |= {"classes": classes, "nesting": (nesting + 1).astype(np.uint32)}
+            elif classes.any() and not classes.all():
                 arrays["classes"] = classes
         return Release(
             Probabilities.kind,
@@ -229,10 +234,10 @@ class ClassifierClient:
         return not (is_protected or client.round or client.pretrains)
 
     def _find_classes(self) -> GenericArray:
-        """Mark a pretrained teacher's outputs, or the classes that enough of the people have."""
+        """Mark the classes that a pretrained teacher answers, or that enough of the people have."""
         client = self.client
         if get_pretrained_teacher(client) is not None:
-            return np.asarray(self.probabilities().any(axis=0), np.uint8)
+            return find_answered_classes(self.probabilities()).astype(np.uint8)
         data = client.load_private_data("private")
         people = data.group or range(len(data))
         labels = [label for label, _ in set(zip(data.label.tolist(), people, strict=True))]

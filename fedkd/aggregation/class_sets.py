@@ -11,86 +11,180 @@ of all.
 
 The objective says nothing about the odds between unconnected classes, and it follows a class's
 only teacher even if that always answers the class. The *evidence* settles both: the excess of each
-probability over its own mean. The search starts from it. It also limits the frequency of a class
-whose probability hardly depends on the sample.
+probability over its own mean. The search starts from it, and :mod:`.class_claims` limits each
+frequency by it.
+
+An output that includes several classes (:mod:`.nesting`) speaks about their sum. Each update
+divides its probability among them as the consensus does.
 """
 
 from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, FloatArray
-from fedkd.aggregation.chunks import chunk_slices, compute_weights, read_teachers, weighted_sum
-from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble
+from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, FloatArray, Int64Array
+from fedkd.aggregation.chunks import (
+    chunk_slices,
+    compute_weights,
+    read_teacher,
+    read_teachers,
+    weighted_sum,
+)
+from fedkd.aggregation.class_claims import MIN_EVIDENCE, TINY, Claims, confirm_frequencies
+from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble, list_groups
+from fedkd.aggregation.nesting import find_nesting
 
 NUM_UPDATES = 20
-# Of a class's explained variance to the median class's. Above it, a class may well be dominant.
-MIN_RELATIVE_VARIANCE = 0.25
+MAX_COMPARED_SAMPLES = 8192  # on which the teachers' answers are compared, or 16 for each class
+# An output is unused below both: its highest probability times the number of answered classes, and
+# its standard deviation as a fraction of the teacher's highest.
+MIN_PEAK, MIN_SPREAD = 0.5, 0.1
 # In total variation, the disagreement of the teachers' means from which they are corrected, and
 # from which in full. Unskewed teachers stay below the first, and Dirichlet(0.6) exceeds the second.
 MIN_DISAGREEMENT, MAX_DISAGREEMENT = 0.04, 0.14
 MAX_SKEW_IN_SUM = 0.3  # likewise, from a teacher's mean prediction to equal classes
+SKEWED_COVERAGE = 0.5  # of the classes that such a teacher lacks
+# Of a frequency to its limit, which is an estimate: from where the limit applies, and in full.
+TOLERANCES = (1.5, 1.75)
+MIN_ANSWERED = 1e-4  # a mean probability, well above that of the smoothing
 MIN_RELATIVE_COUNT = 0.2  # of a class's samples to the mean class's
-_MIN_EVIDENCE = 1e-3  # so that no class is ruled out
-_TINY = 1e-12
+
+
+def find_answered_classes(probs: FloatArray) -> BoolArray:
+    """Mark the outputs that a teacher uses, given probabilities (num_samples, num_classes).
+
+    A network has an output for every class of its head, also for those that it never learned.
+    """
+    probs = np.asarray(probs[probs.any(axis=1)], np.float32)
+    if not len(probs):
+        return np.zeros(probs.shape[1], bool)
+    peaks, spreads = probs.max(axis=0), probs.std(axis=0)
+    is_low = peaks * len(np.unique(probs.argmax(axis=1))) < MIN_PEAK
+    return np.asarray((peaks > 0) & ~(is_low & (spreads < MIN_SPREAD * spreads.max())))
 
 
 def merge_class_sets[EnsembleT: Ensemble](
-    predictions: EnsembleT, weighted: Ensemble, parent: AddedTeacher | None = None
+    predictions: EnsembleT,
+    weighted: Ensemble,
+    parent: AddedTeacher | None = None,
+    *,
+    finds_nesting: bool = True,
 ) -> EnsembleT:
     """Return a view in which each teacher takes the classes that it lacks from the consensus.
 
     Args:
-        predictions: The teachers, with their ``coverage``.
+        predictions: The teachers, with their ``coverage`` and any declared ``nesting``.
         weighted: The same with any trust and instance weights, which apply to the consensus.
         parent: An earlier student. It is one more teacher in the consensus, but not in the view.
+        finds_nesting: Whether to look for more nesting than is declared.
     """
     assert predictions.coverage is not None
+    count = predictions.num_teachers
     coverage = predictions.coverage.astype(np.float32)
+    nesting = np.full(coverage.shape, -1) if predictions.nesting is None else predictions.nesting
+    is_kept = ((nesting >= 0) & ~_are_grouped(nesting)).any(axis=0)
     if parent is not None:
-        coverage = np.vstack([coverage, parent.classes], dtype=np.float32)
+        known = parent.classes & (find_answered_classes(parent.probs) | ~coverage.any(axis=0))
+        coverage = np.vstack([coverage, known], dtype=np.float32)
+        nesting = np.vstack([nesting, np.full(len(known), -1)])
+        is_kept |= known
+    is_resolved = ~coverage.any(axis=0) & (nesting >= 0).any(axis=0)
     # What the teachers say about a class that none of them declares stays as it is.
-    coverage[:, ~coverage.any(axis=0)] = 1
-    if (coverage == 1).all():
+    coverage[:, ~coverage.any(axis=0) & ~is_resolved] = 1
+    if (coverage == 1).all() and not _are_grouped(nesting).any():
         return predictions
     weighted = replace(weighted, prior_factors=None)
-    own = (coverage[: predictions.num_teachers] > 0).astype(np.float32)
+    own = ((coverage > 0) | (nesting >= 0)).astype(np.float32)
+    claims = _compare(weighted, parent, own, coverage * ~_are_grouped(nesting))
+    if claims.is_sum:  # A site covers the coarse class that it declares, but never answers it.
+        is_resolved |= (claims.means < MIN_ANSWERED) & (coverage < 1).all(axis=0)
+    elif finds_nesting:
+        nesting, is_coarse = find_nesting(claims, nesting, is_kept)
+        is_resolved |= is_coarse
+    is_grouped = _are_grouped(nesting)
+    coverage = np.where(is_grouped, 1, coverage) * ~is_resolved
     weights = compute_weights(weighted, slice(0, weighted.num_samples), (), "size").T
-    own *= _align_priors(weighted, own, weights.mean(axis=0))
-    total = _sum_own_classes(weighted, own, weights)
+    if not is_grouped.any():
+        own[:count] *= _align_priors(weighted, own[:count], weights.mean(axis=0))
+    is_single = (coverage > 0) & ~is_grouped
+    total, groups = _sum_own_classes(weighted, own[:count], weights, is_single, nesting)
     if parent is not None:
         ratio = np.float32(parent.num_samples / max(predictions.client_sizes.sum(), 1))
-        total += ratio * parent.probs.astype(np.float32)
+        total += ratio * parent.probs.astype(np.float32) * is_single[-1]
         weights = np.column_stack([weights, np.full(len(total), ratio)])
 
-    shares = (total / (weights @ coverage).clip(_MIN_EVIDENCE)).clip(max=1)
-    evidence = _normalize((shares - shares.mean(axis=0)).clip(0) + _MIN_EVIDENCE)
-    probs = _fit_odds(total, weights, coverage, evidence)
-    means = shares.mean(axis=0, dtype=np.float64)
-    explained = shares.var(axis=0, dtype=np.float64) / (means * (1 - means)).clip(_MIN_EVIDENCE)
-    is_flat = explained < MIN_RELATIVE_VARIANCE * np.median(explained)
-    limits = np.where(
-        is_flat & (coverage < 1).any(axis=0), evidence.mean(axis=0, dtype=np.float64), 1
+    spread = total + groups[0] @ _normalize(groups[1] * ~is_resolved)
+    shares = (spread / (weights @ coverage).clip(MIN_EVIDENCE)).clip(max=1)
+    evidence = _normalize(((shares - shares.mean(axis=0)).clip(0) + MIN_EVIDENCE) * ~is_resolved)
+    probs = _fit_odds(total, weights, coverage, evidence, groups)
+    confirmation = confirm_frequencies(claims, is_resolved)
+    is_rest = (is_grouped & (nesting == np.arange(len(is_resolved)))).any(axis=0)
+    is_free = is_rest | is_resolved | (coverage == 1).all(axis=0) & ~is_grouped.any(axis=0)
+    factors = _limit_frequencies(probs, np.where(is_free, 1, confirmation.limits))
+    consensus = Consensus(
+        _normalize(probs * factors),
+        own[:count] * np.where(is_grouped[:count], 1, factors),
+        coverage,
+        nesting,
+        tuple(found for found in confirmation.contradictions if found[0] < count),
+        claims.is_sum
+        and bool((claims.is_overrun[np.ix_(~is_resolved, ~is_resolved)].sum(1) > 1).any()),
     )
-    factors = _limit_frequencies(probs, limits)
-    probs = _normalize(probs * factors)
-    return replace(predictions, consensus=Consensus(probs, own * factors, coverage))
+    return replace(predictions, consensus=consensus)
+
+
+def _are_grouped(nesting: Int64Array) -> BoolArray:
+    """Mark the classes that share a teacher's output with another."""
+    return np.array([list_groups(row).any(axis=0) for row in nesting])
+
+
+def _compare(
+    teachers: Ensemble, parent: AddedTeacher | None, own: Float32Array, coverage: Float32Array
+) -> Claims:
+    """Return the claims of the trusted teachers and any parent, on evenly spaced samples."""
+    step = 1 + teachers.num_samples // max(MAX_COMPARED_SAMPLES, 16 * teachers.num_classes)
+
+    def read(index: int) -> Float32Array:
+        if parent is not None and index == teachers.num_teachers:
+            return _normalize(parent.probs[::step] * own[index] + TINY)
+        chunks = [
+            read_teacher(teachers, index, rows)[-rows.start % step :: step].copy()
+            for rows in chunk_slices(teachers)
+        ]
+        probs = _normalize(np.concatenate(chunks) * own[index])
+        if teachers.mask is not None and (is_given := teachers.mask[index, ::step]).any():
+            probs[~is_given] = probs[is_given].mean(axis=0)
+        return probs
+
+    if teachers.trust_weights is not None:
+        coverage[np.flatnonzero(teachers.trust_weights == 0)] = 0
+    return Claims(read, coverage)
 
 
 def _fit_odds(
-    total: Float32Array, weights: Float32Array, coverage: Float32Array, start: Float32Array
+    total: Float32Array,
+    weights: Float32Array,
+    coverage: Float32Array,
+    start: Float32Array,
+    groups: tuple[Float32Array, Float32Array] | None = None,
 ) -> Float32Array:
     """Return the probabilities that fit the teachers' odds, shaped like ``total`` and ``start``."""
+
+    def update(probs: Float32Array, exposure: Float32Array) -> Float32Array:
+        mixture = total
+        if groups is not None and len(groups[1]):
+            masses, members = groups
+            mixture = total + probs * ((masses / (probs @ members.T).clip(TINY)) @ members)
+        return _normalize(mixture / exposure.clip(TINY) + TINY * (start > 0))
+
     if ((coverage > 0) & (coverage < 1)).any():
         # A sum hides which classes go together. Assuming that they are independent helps in one
         # update, but further ones would favor the classes of teachers that have many.
-        masses = ((start @ row)[:, None] + start * (1 - row) for row in coverage)
-        exposure = weighted_sum(weights.T, map(np.divide, coverage, masses, strict=True))
-        return _normalize(total / exposure.clip(_TINY) + _TINY)
+        masses = (((start @ row)[:, None] + start * (1 - row)).clip(TINY) for row in coverage)
+        return update(start, weighted_sum(weights.T, map(np.divide, coverage, masses, strict=True)))
     probs = start
     for _ in range(NUM_UPDATES):
-        exposure = (weights / (probs @ coverage.T).clip(_TINY)) @ coverage
-        probs = _normalize(total / exposure.clip(_TINY) + _TINY)
+        probs = update(probs, (weights / (probs @ coverage.T).clip(TINY)) @ coverage)
     return probs
 
 
@@ -98,7 +192,7 @@ def _align_priors(
     teachers: Ensemble, has_class: Float32Array, shares: Float32Array
 ) -> Float32Array:
     """Return factors like ``has_class`` toward the prior pooled by the teachers' ``shares``."""
-    sums = np.full(has_class.shape, _TINY)
+    sums = np.full(has_class.shape, TINY)
     for rows in chunk_slices(teachers):
         mask = teachers.read_mask(rows)
         for index, probs in enumerate(read_teachers(teachers, rows)):
@@ -106,34 +200,58 @@ def _align_priors(
     means = _normalize(sums)
     pooled = (shares @ means)[None]
     fitted = _fit_odds(pooled, shares[None], has_class, pooled)
-    disagreement = shares @ np.abs(_normalize(fitted * has_class + _TINY) - means).sum(axis=1) / 2
+    disagreement = shares @ np.abs(_normalize(fitted * has_class + TINY) - means).sum(axis=1) / 2
     strength = np.interp(disagreement, (MIN_DISAGREEMENT, MAX_DISAGREEMENT), (0, 1))
-    return np.asarray((pooled / means.clip(_MIN_EVIDENCE)) ** strength, np.float32)
+    return np.asarray((pooled / means.clip(MIN_EVIDENCE)) ** strength, np.float32)
 
 
 def _sum_own_classes(
-    teachers: Ensemble, factors: Float32Array, weights: Float32Array
-) -> Float32Array:
-    """Return the mixture, given ``weights`` of shape (num_samples, num_teachers).
+    teachers: Ensemble,
+    factors: Float32Array,
+    weights: Float32Array,
+    is_single: BoolArray,
+    nesting: Int64Array,
+) -> tuple[Float32Array, tuple[Float32Array, Float32Array]]:
+    """Return the mixture of the outputs that are one class, and the others apart from it.
 
-    The ``factors`` of each teacher are 0 for the classes that it lacks. A network leaves some
-    probability on those, which each update would amplify.
+    Args:
+        teachers: The teachers.
+        factors: Their corrections, which are 0 for the classes that they lack. A network leaves
+            some probability on those, which each update would amplify.
+        weights: Their weights, shape (num_samples, num_teachers).
+        is_single: Marks each one's outputs that are one class.
+        nesting: The classes of its other outputs.
+
+    Returns:
+        The mixture, shape (num_samples, num_classes). For the other outputs, their weighted
+        probabilities (num_samples, num_outputs) and their classes (num_outputs, num_classes).
     """
-    total = np.empty((teachers.num_samples, teachers.num_classes), np.float32)
+    members = [list_groups(row).astype(np.float32) for row in nesting[: len(factors)]]
+    total = np.zeros((teachers.num_samples, teachers.num_classes), np.float32)
+    masses = np.empty((teachers.num_samples, sum(map(len, members))), np.float32)
     for rows in chunk_slices(teachers):
-        read = zip(read_teachers(teachers, rows), factors, strict=True)
-        total[rows] = weighted_sum(weights[rows].T, (_normalize(p * own) for p, own in read))
-    return total
+        parts = []
+        for index, probs in enumerate(read_teachers(teachers, rows)):
+            own = _normalize(probs * factors[index]) * weights[rows, index, None]
+            total[rows] += own * is_single[index]
+            parts.append(own @ members[index].T)
+        masses[rows] = np.hstack(parts)
+    return total, (masses, np.vstack(members))
 
 
-def classes_in_sum(mean: FloatArray, has_class: BoolArray) -> BoolArray:
-    """Return the classes that a teacher with this mean prediction covers in a secure sum.
+def classes_in_sum(mean: FloatArray, has_class: BoolArray, nesting: Int64Array) -> Float64Array:
+    """Return how far a teacher with this mean prediction covers each class in a secure sum.
 
     Nobody can correct a skewed teacher there, and dividing by the coverage would add to its bias.
-    It therefore counts as one that has all classes. Both arrays have shape (num_classes,).
+    It therefore counts as one that partly has all classes. The classes of one output share its
+    coverage, as they share its probability. All arrays have shape (num_classes,).
     """
-    skew = np.abs(mean - has_class / has_class.sum()).sum() / 2
-    return np.asarray(has_class | (skew >= MAX_SKEW_IN_SUM or has_class.sum() == 1))
+    shares = has_class.astype(np.float64)
+    for members in list_groups(nesting):
+        shares[members] = 1 / max(has_class[members].sum(), 1)
+    skew = np.abs(mean - shares * has_class / (shares @ has_class)).sum() / 2
+    lacking = 1 if has_class.sum() == 1 else SKEWED_COVERAGE * (skew >= MAX_SKEW_IN_SUM)
+    return np.where(shares > 0, shares, lacking)
 
 
 def find_scarce_classes(probs: FloatArray) -> BoolArray:
@@ -145,11 +263,14 @@ def find_scarce_classes(probs: FloatArray) -> BoolArray:
 def _limit_frequencies(probs: Float32Array, limits: Float64Array) -> Float32Array:
     """Return factors of at most 1 with which no class's mean exceeds its limit, (num_classes,)."""
     factors = np.ones(len(limits), np.float32)
+    means = probs.mean(axis=0, dtype=np.float64).clip(TINY)
+    strength = np.interp(means / limits.clip(TINY), TOLERANCES, (0, 1))
+    limits = np.where(strength > 0, means * (limits / means) ** strength, 1)
     for _ in range(NUM_UPDATES):
         means = _normalize(probs * factors).mean(axis=0, dtype=np.float64)
         if (means <= limits).all():
             break
-        factors = np.minimum(factors * limits / means.clip(_TINY), 1).astype(np.float32)
+        factors = np.minimum(factors * limits / means.clip(TINY), 1).astype(np.float32)
     return factors
 
 

@@ -14,6 +14,7 @@ from fedkd._utils.arrays import (
     Float64Array,
     FloatArray,
     GenericArray,
+    Int64Array,
 )
 
 PROB_FLOOR = 1e-6  # added to every probability, so that logarithms are finite
@@ -41,6 +42,17 @@ def correct_bias(
         prior_factors: Correction factors of the same shape, or None for no correction.
     """
     return bias if bias is None or prior_factors is None else smooth_probs(bias, prior_factors)
+
+
+def list_groups(nesting: Int64Array) -> BoolArray:
+    """Mark the classes of each output that has several, given one teacher's :mod:`.nesting`.
+
+    Example:
+        >>> list_groups(np.array([2, -1, 2, 3])).astype(int).tolist()
+        [[1, 0, 1, 0]]
+    """
+    heads = np.flatnonzero(np.bincount(nesting[nesting >= 0]) > 1)
+    return np.asarray(nesting == heads[:, None])
 
 
 @dataclass(frozen=True)
@@ -73,12 +85,24 @@ class Consensus:
     Attributes:
         probs: Class probabilities, shape (num_samples, num_classes).
         factors: The correction of each teacher's own odds, shape (num_teachers, num_classes).
-        coverage: That of the teachers and then any parent, with ones for an undeclared class.
+        coverage: That of the teachers and then any parent, with ones for an undeclared class,
+            and zeros for a resolved one.
+        nesting: Their declared and found :mod:`.nesting`, of the same shape.
+        contradictions: As in :class:`.class_claims.Confirmation`.
+        may_be_nested: Whether a class in a secure sum takes the samples of several others.
     """
 
     probs: Float32Array
     factors: Float32Array
     coverage: Float32Array
+    nesting: Int64Array
+    contradictions: tuple[tuple[int, int, int], ...] = ()
+    may_be_nested: bool = False
+
+    @property
+    def is_resolved(self) -> BoolArray:
+        """Mark the classes that finer ones replace, shape (num_classes,)."""
+        return np.asarray(~self.coverage.any(axis=0))
 
     def complete(self, probs: Float32Array, teacher_index: int, rows: slice) -> Float32Array:
         """Keep a teacher's odds among its own classes, and fill in all else.
@@ -90,7 +114,11 @@ class Consensus:
         """
         has_class = self.coverage[teacher_index] == 1
         completed = self.probs[rows].copy()
-        own = probs[:, has_class] * self.factors[teacher_index, has_class]
+        own = probs * self.factors[teacher_index]
+        for members in list_groups(self.nesting[teacher_index]):
+            parts = completed[:, members] / completed[:, members].sum(axis=1, keepdims=True)
+            own[:, members] = own[:, members].sum(axis=1, keepdims=True) * parts
+        own = own[:, has_class]
         mass = completed[:, has_class].sum(axis=1, keepdims=True)
         completed[:, has_class] = own / own.sum(axis=1, keepdims=True) * mass
         return completed
@@ -111,6 +139,7 @@ class Ensemble(ABC):
             predictions are read as uniform and must get zero weight.
         coverage: Whether each teacher has each class, shape (num_teachers, num_classes), or None if
             none lacks any. For a secure sum, it is the weight of the members that have the class.
+        nesting: The :mod:`.nesting` that the teachers declare, if any.
         consensus: What fills in the classes that a teacher lacks, once they are merged.
         prior_factors: Prior-correction factors, shape (num_teachers, num_classes), if any.
         prior_strength: Exponent of the prior correction, from 0 to 1.
@@ -140,6 +169,7 @@ class Ensemble(ABC):
     class_counts: Float64Array | None = None
     mask: BoolArray | None = None
     coverage: Float64Array | None = None
+    nesting: Int64Array | None = None
     consensus: Consensus | None = None
     prior_factors: Float64Array | None = None
     prior_strength: float = 0.0
@@ -165,6 +195,14 @@ class Ensemble(ABC):
     def teacher_names(self) -> tuple[str, ...]:
         """Names of the teachers, for warnings and seeds. By default, indices."""
         return tuple(map(str, range(self.num_teachers)))
+
+    @property
+    def is_nested(self) -> bool:
+        """Whether the merged teachers have an output that includes several classes."""
+        if (merged := self.consensus) is None:
+            return False
+        has_groups = any(len(list_groups(row)) for row in merged.nesting)
+        return has_groups or bool(merged.is_resolved.any())
 
     @property
     def scratch_dir(self) -> Path | None:
@@ -198,6 +236,7 @@ class Ensemble(ABC):
             class_counts=insert(self.class_counts, 0),
             mask=insert(self.mask, True),
             coverage=insert(self.coverage, teacher.classes),
+            nesting=insert(self.nesting, -1),
             instance_weights=insert(self.instance_weights, teacher.weights),
             prior_factors=insert(self.prior_factors, teacher.prior_factors),
             **changes,

@@ -179,7 +179,8 @@ def distill(
         bias: Mean predictions on random inputs, shape (num_teachers, num_classes), for the
             ``bias`` weights or prior correction.
         label_maps: For each teacher that names the classes differently, by name or index, their
-            names in ``class_names``, as in ``{0: {"LABEL_0": "bad", "LABEL_1": "good"}}``.
+            names in ``class_names``, as in ``{0: {"LABEL_0": "bad", "LABEL_1": "good"}}``. A
+            list names the finer classes that one includes, and ``[]`` keeps it from including any.
         cost: KNOT's ground cost, ``cost[true][predicted]``, shape (num_classes, num_classes). The
             student's ``min-cost`` rule uses it too. The default is uniform.
         embeddings: For LELP and feature distillation, each teacher's embeddings of ``transfer``,
@@ -265,7 +266,7 @@ def distill(
     _check_generator(generator, class_names)
 
     with fork_rng(seed, None if device is None else torch.device(device)), show_progress(progress):
-        classes, probs, coverage = query_teachers(
+        classes, probs, coverage, nesting = query_teachers(
             teachers,
             user_samples(transfer, inputs, columns),
             transfer,
@@ -290,6 +291,7 @@ def distill(
             names=tuple(map(str, teachers)),
             num_augmented=num_generated,
             coverage=coverage,
+            nesting=nesting,
         )
         settings = PipelineSettings(
             [method],

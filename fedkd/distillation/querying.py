@@ -11,10 +11,11 @@ import numpy as np
 import pandas as pd
 from torch import Tensor
 
-from fedkd._utils.arrays import Float32Array, Float64Array
+from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array
 from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import track
 from fedkd._utils.session import draw_version
+from fedkd.aggregation.class_sets import find_answered_classes
 from fedkd.cache.keys import digest
 from fedkd.cache.stages import shared_cache_dir
 from fedkd.columns.alignment import is_default_index
@@ -39,6 +40,7 @@ from fedkd.models.teachers.class_names import (
 )
 from fedkd.models.teachers.class_order import MIN_CLASS_SIZE, find_better_order
 from fedkd.models.teachers.frozen import FrozenTeacher
+from fedkd.models.teachers.label_maps import LabelMap, check_cycles, declared_nesting
 from fedkd.models.teachers.originals import UserSamples
 
 OUTPUT_DIR = "runs"  # whose cache keeps the answers of functions, as for `fit`
@@ -80,7 +82,7 @@ def query_teachers(
     batch_size: int,
     num_generated: int = 0,
     code_version: str | None = None,
-) -> tuple[Names, Float32Array, Float64Array | None]:
+) -> tuple[Names, Float32Array, Float64Array | None, Int64Array | None]:
     """Run all teachers on the transfer set, and align their classes.
 
     Args:
@@ -96,7 +98,7 @@ def query_teachers(
 
     Returns:
         The classes, probabilities of shape (num_samples, num_teachers, num_classes) with zeros
-        where a teacher has no answer, and the ``coverage`` of an ensemble.
+        where a teacher has no answer, and the ``coverage`` and ``nesting`` of an ensemble.
     """
     if unknown := [name for name in label_maps if name not in teachers]:
         hint = f"Its keys must be among {format_truncated(list(map(repr, teachers)))}."
@@ -107,6 +109,12 @@ def query_teachers(
     classes = () if class_names is None else as_names(class_names, "class_names")
     keys = {name: f"teachers[{name!r}]" for name in teachers}
     maps = {name: _read_label_map(label_maps.get(name, {}), name) for name in teachers}
+    check_cycles(maps.values(), "label_maps", ArgumentError)
+    rows = [
+        declared_nesting(maps[name], classes, key=f"label_maps[{name!r}]", error=ArgumentError)
+        for name in teachers
+    ]
+    nesting = np.array(rows) if any((row >= 0).any() for row in rows) else None
     outputs = {}
     with _kept_answers(teachers, code_version) as stores:
         for name, teacher in track(teachers.items(), "teachers"):
@@ -131,12 +139,12 @@ def query_teachers(
         key: normalize_mass(mass)[0].astype(np.float32) for key, (mass, _) in matched.items()
     }
     warn_all(_check_answered(aligned))
-    has_class = np.array([matrix.any(axis=0) for _, matrix in matched.values()], np.float64)
-    coverage = None if has_class.all() else has_class
+    has_class = np.array(list(map(find_answered_classes, aligned.values())), np.float64)
+    coverage = None if has_class.all() and nesting is None else has_class
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]
     warn_all(check_class_order(aligned, named, classes))
-    return classes, np.stack(list(aligned.values()), axis=1), coverage
+    return classes, np.stack(list(aligned.values()), axis=1), coverage, nesting
 
 
 @contextmanager
@@ -217,17 +225,24 @@ def _check_answered(aligned: Mapping[str, Float32Array]) -> Iterator[Notice]:
             yield Notice(text, code="missing_predictions", teacher=key, count=count)
 
 
-def _read_label_map(label_map: Any, teacher: Any) -> dict[str, str]:
+def _read_label_map(label_map: Any, teacher: Any) -> LabelMap:
     """Convert the labels in one teacher's entry of ``label_maps`` to class names."""
     key = f"label_maps[{teacher!r}]"
     if not isinstance(label_map, Mapping):
         message = "$key must be a dict from the teacher's classes to the student's, got $value."
         raise ArgumentTypeError(message, key=key, value=label_map)
-    return {as_names([old], key)[0]: as_names([new], key)[0] for old, new in label_map.items()}
+
+    def read(label: Any) -> str:
+        return as_names([label], key)[0]
+
+    return {
+        read(old): tuple(map(read, new)) if pd.api.types.is_list_like(new) else read(new)
+        for old, new in label_map.items()
+    }
 
 
 def _match(
-    output: NamedProbs, classes: Names, label_map: Mapping[str, str], teacher: Any
+    output: NamedProbs, classes: Names, label_map: LabelMap, teacher: Any
 ) -> tuple[Float64Array, Float64Array]:
     """Return the result of ``match_outputs`` for a teacher's output.
 

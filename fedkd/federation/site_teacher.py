@@ -2,13 +2,27 @@
 
 from pathlib import Path
 
+import numpy as np
+
+from fedkd._utils.arrays import Int64Array
 from fedkd._utils.permissions import make_private_dir
 from fedkd._utils.session import current_session
 from fedkd.cache.keys import digest
 from fedkd.federation.client_config import ClientConfig
+from fedkd.federation.run_directory import NESTING_FILE
 from fedkd.models import parse_teacher
 from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.teachers.site import load_site_teacher
+
+
+def site_nesting(folder: Path, config: ClientConfig) -> Int64Array:
+    """Return a client's row of the nesting: as it came with the student, or else as declared."""
+    if (folder / NESTING_FILE).is_file():
+        return np.asarray(np.load(folder / NESTING_FILE), np.int64)
+    teacher = parse_teacher(config.teacher, "teacher")
+    if not isinstance(teacher, PretrainedTeacher):
+        return np.full(len(config.class_names), -1)
+    return teacher.at_site(table=config.class_table).nesting(config.class_names)
 
 
 def site_teacher(

@@ -87,7 +87,8 @@ def teacher_steps(
         PREDICT,
         compute=predict or teacher_functions.predict_queries,
         release=TeacherProbabilities(rows),
-        reveals=f"{Probabilities.reveals} and, without DP, which classes the teacher has",
+        reveals=f"{Probabilities.reveals} and, without DP, which classes the teacher has, and "
+        "which of them its `label_map` puts together",
         consent=("predictions", "bias") if requests.masks_bias else ("predictions",),
     )
     if count := requests.num_bias_inputs:

@@ -77,6 +77,8 @@ class Population:
     def prior(self) -> PooledPrior:
         """The class frequencies: from class counts if any were released, and else estimated."""
         predictions = self.predictions
+        if predictions.is_nested:  # Counts of coarse labels would bring their classes back.
+            return self._mean_soft_label(self._uncorrected)
         if predictions.class_prior is not None:
             noise = predictions.class_prior_variance
             return PooledPrior(predictions.class_prior, "class-counts", noise)

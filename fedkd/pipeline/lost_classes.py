@@ -28,6 +28,8 @@ def find_declared(teachers: Ensemble, abstentions: float = 1.0) -> BoolArray | N
     has_class = (priors > 0) | ~priors.any(axis=1, keepdims=True)
     if teachers.coverage is not None:
         has_class &= teachers.coverage > 0
+    if teachers.nesting is not None:
+        has_class |= teachers.nesting >= 0
     if teachers.mask is not None:
         has_class &= (~teachers.mask).mean(axis=1, keepdims=True) < abstentions
     return np.asarray(has_class.any(axis=0))

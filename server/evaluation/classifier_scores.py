@@ -36,6 +36,7 @@ from fedkd.metrics.bootstrap import (
     make_bootstrap,
 )
 from fedkd.metrics.chance import check_against_constant
+from fedkd.metrics.nested_classes import sum_by_site
 from fedkd.metrics.risk import compute_auroc
 from fedkd.metrics.scores import (
     compute_scores,
@@ -96,24 +97,29 @@ def evaluate_classifiers(
     y_true = truth["test"].astype(np.int64)
     main = outcome.methods[0].key
     positive = DecisionRule.load(folder.student(main)).positive
-    predictions = LazyMapping[FloatArray](  # Only one teacher is in memory at a time.
+    stored = LazyMapping[FloatArray](  # Only one teacher is in memory at a time.
         {
             **{key: probs.view for key, probs in students.items()},
             **teachers,
             **{key: probs.view for key, probs in baselines.items()},
         }
     )
+    labels = {"y_true": y_true, "client": truth["client"].astype(np.int64)}
+    if (nesting := folder.read_nesting()) is not None:
+        labels["nesting"] = nesting
+    predictions = _as_labeled(stored, labels)
+    students = {key: predictions[key] for key in students}
+    baselines = {key: predictions[key] for key in baselines}
     metrics, per_class, bootstrap = _score_models(folder, predictions, main, space, positive)
-    for key, probs in outcome.ensembles.items():
+    for key, probs in _as_labeled(outcome.ensembles, labels).items():
         metrics[key] |= distillation_gap(probs, students[key], y_true)
     input_type = context.plan.data.input_type
-    notices = check_against_constant(outcome.students, baselines, metrics, bootstrap, input_type)
+    notices = check_against_constant(students, baselines, metrics, bootstrap, input_type)
     if folder.parent_student.is_dir() and not np.ptp(y_true):
         notices = []  # An update may bring only a new class, which a constant predicts best.
     write_labels(folder, space)
     has_few_clients = len(context.clients) <= MAX_PAIRWISE_CLIENTS
     saved = _as_stored(folder, predictions if has_few_clients else {**students, **baselines})
-    labels = {"y_true": y_true, "client": truth["client"].astype(np.int64)}
     write_arrays(folder.predictions_file, {**labels, **folder.test_annotations(), **saved})
     return SeedResult(
         folder=folder,
@@ -146,7 +152,9 @@ def compare_students(result: SeedResult, methods: Sequence[Method]) -> SeedResul
     assert space is not None
     students = {method.key: read_test_probabilities(folder, method.key) for method in methods}
     students |= sharpness_controls(methods, students, folder)
-    arrays = read_arrays(folder.predictions_file) | _as_stored(folder, students)
+    arrays = read_arrays(folder.predictions_file)
+    students = dict(_as_labeled(students, arrays))
+    arrays |= _as_stored(folder, students)
     reference = get_baseline_method(list(students))
     # So far, the baselines' intervals are paired with those of the first student.
     unpaired = () if reference == methods[0].key else tuple(result.baselines)
@@ -210,6 +218,15 @@ def _score_models(
         metrics[key] |= errors[key]
         per_class[key] = per_class_scores(y_true, probs.argmax(axis=1), manifest.class_names)
     return metrics, per_class, bootstrap
+
+
+def _as_labeled(models: Mapping[str, Any], labels: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Sum each model's test probabilities over the classes that a site's labels put together."""
+
+    def read(key: str) -> FloatArray:
+        return sum_by_site(models[key], labels["y_true"], labels["client"], labels.get("nesting"))
+
+    return LazyMapping({key: partial(read, key) for key in models})
 
 
 def _as_stored(folder: RunDirectory, models: Mapping[str, FloatArray]) -> dict[str, Any]:
@@ -364,6 +381,8 @@ def client_agreement_metrics(outcome: RoundOutcome) -> dict[str, dict[str, float
     influences = leave_one_out_influence(view, outcome.methods[0].weights)
     by_teacher = dict(zip(view.clients, influences, strict=True))
     outliers = scores.outliers
+    if view.is_nested:  # The scores compare outputs that mean different things.
+        outliers = np.zeros_like(outliers)
     return {
         client: {
             "agreement": float(scores.agreement[index]),

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fedkd._utils.arrays import Int64Array
 from fedkd.calibration.decisions import DecisionRule
 from fedkd.errors import Notice, PolicyError, QuorumError, ReleaseError
 from fedkd.federation.protocol.fields import Fields, Scalar
@@ -83,7 +84,9 @@ def evaluate_on_clients(
         message = f"No site is available to evaluate the student. {error}"
         dispatcher.folder.warn(Notice(message, code="client_evaluation_skipped"))
     connected = [client for client in context.clients if client in dispatcher.nodes]
-    received = _send_student(dispatcher, student, connected, generator or {})
+    rows = context.folder.read_nesting()
+    nesting = {} if rows is None else dict(zip(context.manifest.clients, rows, strict=True))
+    received = _send_student(dispatcher, student, connected, generator or {}, nesting)
     dispatcher.check_student_is_accepted(connected)
     absent = tuple(client for client in context.clients if client not in received)
     total = _collect_sums(context, student, _covered_clients(context, received))
@@ -161,7 +164,11 @@ def _without_impossible_sums(total: StatisticTotal) -> StatisticTotal | None:
 
 
 def _send_student(
-    dispatcher: RequestDispatcher, student: Path, clients: Sequence[str], first_fields: Fields
+    dispatcher: RequestDispatcher,
+    student: Path,
+    clients: Sequence[str],
+    first_fields: Fields,
+    nesting: Mapping[str, Int64Array],
 ) -> list[str]:
     """Send the student's weights in chunks; return the clients that received all of them."""
     fields: dict[str, Scalar] = {
@@ -169,7 +176,8 @@ def _send_student(
         "input_round": FINAL_STUDENT.round,
         "structure": architecture_hash(student),
     }
-    requests = [Request(client, SEND, f"send-student/{client}", fields) for client in clients]
+    own = {client: {"nesting": row.astype("<i4").tobytes()} for client, row in nesting.items()}
+    requests = [Request(c, SEND, f"send-student/{c}", fields | own.get(c, {})) for c in clients]
     values = dict.fromkeys(clients, pack_weights(student))
     title = "sending the student to clients"
     return send_values(dispatcher, requests, values, title, first_fields, student)

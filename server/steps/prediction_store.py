@@ -95,7 +95,7 @@ class PredictionStore(ClassificationStore):
         if "log_odds" in release.arrays:
             log_odds = release.arrays["log_odds"].clip(*np.log([MIN_ODDS, MAX_ODDS]))
             self._write_rows(path.with_name("log_odds.npy"), log_odds.astype(np.float16), row_range)
-        for name in release.arrays.keys() & {"class_prior", "classes"}:
+        for name in release.arrays.keys() & {"class_prior", "classes", "nesting"}:
             write_array(path.with_name(f"{name}.npy"), release.arrays[name])
 
     def count_abstentions(self, client: str) -> int:
@@ -122,6 +122,7 @@ class PredictionStore(ClassificationStore):
             return np.array([np.load(f) if f.is_file() else missing for f in files], float)
 
         log_odds = read("log_odds", len(self.public))
+        nesting = read("nesting", self.num_classes)
         return TeacherPredictions(
             folder=self.folder,
             clients=clients,
@@ -133,6 +134,7 @@ class PredictionStore(ClassificationStore):
             class_counts=read("class_prior", self.num_classes),
             mask=None if present.all() else present,
             coverage=read("classes", self.num_classes, 1),
+            nesting=None if nesting is None else nesting.astype(np.int64) - 1,
         )
 
 

@@ -7,7 +7,7 @@ import pytest
 from scipy.special import softmax
 
 from fedkd.aggregation.chunks import read_teacher
-from fedkd.aggregation.class_sets import classes_in_sum
+from fedkd.aggregation.class_sets import classes_in_sum, find_answered_classes
 from fedkd.aggregation.config import AggregationConfig
 from fedkd.aggregation.ensemble import AddedTeacher, ArrayEnsemble
 from fedkd.aggregation.means import geometric_mean, mixture
@@ -94,12 +94,38 @@ def test_teachers_of_skewed_classes_do_not_add_up_their_biases():
     ("mean", "has_class", "expected"),
     [
         ([0.6, 0.4, 0], [1, 1, 0], [1, 1, 0]),
-        ([0.95, 0.05, 0], [1, 1, 0], [1, 1, 1]),
+        ([0.95, 0.05, 0], [1, 1, 0], [1, 1, 0.5]),
         ([1, 0, 0], [1, 0, 0], [1, 1, 1]),
     ],
 )
-def test_skewed_teacher_covers_all_classes_in_a_sum(mean, has_class, expected):
-    assert classes_in_sum(np.array(mean), np.array(has_class, bool)).tolist() == expected
+def test_skewed_teacher_partly_covers_all_classes_in_a_sum(mean, has_class, expected):
+    coverage = classes_in_sum(np.array(mean), np.array(has_class, bool), np.full(3, -1))
+    assert coverage.tolist() == expected
+
+
+def test_output_that_a_teacher_never_uses_is_not_one_of_its_classes():
+    _, probs = posterior(0)
+    wide = np.column_stack([0.96 * probs, np.full((600, 2), 0.02), np.zeros(600)])
+    wide[:50] = 0
+    assert find_answered_classes(wide).tolist() == [True] * 5 + [False] * 3
+
+
+@pytest.mark.parametrize("masked", [False, True])
+@pytest.mark.parametrize("fraction", [0.7, 0.9])
+def test_teacher_that_mostly_answers_its_own_class_takes_no_other_samples(fraction, masked):
+    labels, probs = posterior(1, (1,) * 8, signal=4)
+    ensemble = teachers(probs, [[0, 1, 2, 3, 4 + site] for site in range(4)])
+    rows = np.random.default_rng(0).random(600) < fraction
+    ensemble.probs[rows, 3] = 0.02 * ensemble.probs[rows, 3] + 0.98 * np.eye(8)[7]
+    if masked:
+        pairs = zip(ensemble.probs.mean(axis=0), ensemble.coverage > 0, strict=True)
+        coverage = np.mean([classes_in_sum(*pair, np.full(8, -1)) for pair in pairs], axis=0)
+        summed = ensemble.probs.mean(axis=1, keepdims=True)
+        ensemble = ArrayEnsemble(600, 8, np.ones(1), coverage=coverage[None], probs=summed)
+    view = fit_ensemble(ensemble, AggregationConfig())
+    assert (mixture(view).argmax(axis=1) == labels)[labels < 7].mean() > 0.9
+    found = {n.code: n.details for n in check_class_sets(view, "abcdefgh")}
+    assert masked or found["contradicting_teacher"] == {"teacher": "3", "classes": ["h"]}
 
 
 def test_class_that_dominates_a_hard_task_keeps_its_frequency():

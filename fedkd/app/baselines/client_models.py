@@ -12,6 +12,7 @@ from fedkd._utils.logs import warn_all
 from fedkd._utils.progress import announce, track
 from fedkd.app.baselines.site_comparison import (
     PersonalizationInputs,
+    read_nesting,
     read_selection,
     score_client_models,
 )
@@ -114,12 +115,11 @@ class ClientModels(Mapping[str, TrainedClassifier]):
         client = self._folder.client(index)
         site = PersonalizationInputs.read(client, student.spec, self._folder.cache.root)
         site = replace(site, selection=read_selection(self._folder, index))
+        train, test = site.with_nesting(read_nesting(self._folder), index).fine_samples
         if is_deep(site.config.teacher):
             announce(f"Training the model of {name} in this process, on {default_device()}.")
         with rescope_error_key("model", "teacher"):
-            model, _ = fit_personalized(
-                student, site.train, site.own_model, site.queries, site.test
-            )
+            model, _ = fit_personalized(student, train, site.own_model, site.queries, test)
         if not model.blend.intercept:
             _warn(name, "personalized", model.describe())
         elif not model.is_calibrated:

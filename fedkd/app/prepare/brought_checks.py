@@ -50,6 +50,7 @@ class SiteCheck:
         """
         teacher = site.bind(teacher)
         with rescope_error_key("teacher", self.table), rescope_error_key("model", self.table):
+            teacher.nesting(self.class_names)
             teacher.check_inputs(self.transfer, "teacher.model")
             with model_errors(teacher):
                 scored = self._predict_labeled(teacher)
@@ -148,6 +149,8 @@ class SiteCheck:
         try:
             probs, matrix = teacher.match_outputs(*output, class_names)
         except ModelError:  # The public samples will show whether that matters.
+            return
+        if ((matrix > 0).sum(axis=1) > 1).any():  # A divided class has no most probable one.
             return
         has_prediction = probs.sum(axis=1) > 0
         predicted = probs.argmax(axis=1)[has_prediction]

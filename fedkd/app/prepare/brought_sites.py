@@ -21,6 +21,7 @@ from fedkd.models import ModelConfig, is_pretrained
 from fedkd.models.spec import teacher_tables
 from fedkd.models.tabular.user_rows import Layout
 from fedkd.models.teachers.base import PretrainedTeacher
+from fedkd.models.teachers.label_maps import check_cycles
 from fedkd.models.teachers.originals import Originals
 from fedkd.models.teachers.site import BroughtSite, describe_site, input_names, known_spellings
 from fedkd.models.teachers.user_tables import UserTable, read_tables
@@ -39,6 +40,7 @@ def bind_sites(
     brought = {i: t for i, t in enumerate(teachers) if isinstance(t, PretrainedTeacher)}
     if not brought:
         return {}, []
+    check_cycles((teacher.label_map for teacher in brought.values()), "teacher.label_map")
     tables = _Tables(scenario, federation, known_spellings(brought.values()))
     shared = _answers(scenario)
     sites = {}

@@ -17,6 +17,7 @@ from fedkd.errors import DataError, ModelError, ScenarioError, rescope_error_key
 from fedkd.models import ModelConfig, parse_teachers
 from fedkd.models.teachers.base import PretrainedTeacher, model_errors
 from fedkd.models.teachers.class_names import SeenNames, merge_spellings
+from fedkd.models.teachers.label_maps import mapped_names
 
 
 def check_held_out(scenario: Scenario, num_transfer: int) -> None:
@@ -127,7 +128,8 @@ def _infer_classes(teachers: Sequence[ModelConfig], inputs: Sequence[Any]) -> tu
             if not names:
                 message = "The teacher's outputs have no names. List them in order in $key."
                 raise ModelError(message, key="teacher.class_names")
-            found.append(tuple(dict.fromkeys(teacher.label_map.get(n, n) for n in names)))
+            mapped = (n for name in names for n in mapped_names(name, teacher.label_map))
+            found.append(tuple(dict.fromkeys(mapped)))
     united = unite_classes(found) if found else ()
     has_placeholders = any(map(are_placeholders, found))
     if united is None or (has_placeholders and len(set(map(frozenset, found))) > 1):

@@ -191,6 +191,8 @@ def _concatenate(folds: Sequence[Mapping[str, AnyArray]]) -> dict[str, AnyArray]
     names = [name for name in folds[0] if all(name in fold for fold in folds)]
     arrays = {name: np.concatenate([fold[name] for fold in folds]) for name in names}
     arrays["fold"] = np.repeat(np.arange(len(folds)), [len(fold["y_true"]) for fold in folds])
+    if "nesting" in arrays:  # It has a row per site.
+        arrays["nesting"] = folds[0]["nesting"]
     if "groups" in arrays:  # Each fold has numbered its own people from 0.
         arrays["groups"] = arrays["groups"] * len(folds) + arrays["fold"]
     return arrays

@@ -35,6 +35,7 @@ from fedkd.federation.run_directory import (
 from fedkd.federation.step import Step
 from fedkd.federation.tasks import Task, run_tasks
 from fedkd.metrics.client_accuracy import client_accuracies, mean_over_clients
+from fedkd.metrics.nested_classes import sum_by_site
 from fedkd.models.determinism import fork_rng, single_thread
 from fedkd.models.saved_classifier import load_classifier
 from fedkd.models.training.trainer import predict_logits
@@ -201,7 +202,11 @@ class _TestSet:
 
     def accuracy(self, probs: FloatArray) -> float | None:
         """Score probabilities of shape (num_samples, num_classes); None without a test set."""
-        return float((probs.argmax(axis=1) == self._truth["test"]).mean()) if self._exists else None
+        if not self._exists:
+            return None
+        labels = self._truth["test"]
+        probs = sum_by_site(probs, labels, self._truth["client"], self._folder.read_nesting())
+        return float((probs.argmax(axis=1) == labels).mean())
 
     def forget(self, clients: Collection[str]) -> None:
         """Discard the scores of the models that these clients are about to overwrite."""

@@ -57,6 +57,7 @@ REQUEST_FIELDS: Mapping[str, RequestField] = {
     "size": RequestField(int, "pinned", "as for block, and bounded"),
     "sha256": RequestField(str, "derived", "the hash of the received weights"),
     "structure": RequestField(str, "derived", "the architecture of the job's student"),
+    "nesting": RequestField(bytes, "pinned", "as for block; ignored under DP"),
     # Secure aggregation.
     "terms": RequestField(str, "derived", "see TERM_SETTINGS; all members sign the same terms"),
     "keys": RequestField(str, "authenticated", "signed with the roster's keys"),
@@ -82,7 +83,7 @@ TERM_SETTINGS: Mapping[str, RequestField] = {
 """The same for the ``settings`` in the terms of a secure aggregation."""
 
 # The projection is a parameter of class sums. Other statistics expect only numbers and strings.
-_BINARY_FIELDS = {"block", "generator", "projection"}
+_BINARY_FIELDS = {"block", "generator", "nesting", "projection"}
 
 
 class CheckedFields(dict[str, Scalar]):

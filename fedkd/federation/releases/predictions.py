@@ -41,6 +41,15 @@ class Probabilities(ArrayRelease):
             reveals="which classes the teacher has",
             content="probabilities",  # It lists the columns that a teacher has any of.
         ),
+        # For each class, 1 plus its entry in the teacher's row of a nesting.
+        "nesting": ArraySpec(
+            ("uint32",),
+            ("num_classes",),
+            protected_by=WITHOUT_MECHANISM,
+            is_optional=True,
+            reveals="which classes its `label_map` puts together",
+            content="probabilities",  # Such classes have equal columns.
+        ),
         "class_prior": ArraySpec(
             FLOATS,
             ("num_classes",),
@@ -73,6 +82,8 @@ class Probabilities(ArrayRelease):
         probs = arrays["probs"]
         if "classes" in arrays and arrays["classes"].max() != 1:
             raise ReleaseError("$key must mark at least one class with 1.", key="classes")
+        if "nesting" in arrays and arrays["nesting"].max() > 2 * len(arrays["nesting"]):
+            raise ReleaseError("$key must number the teacher's outputs.", key="nesting")
         if is_quantized(arrays):
             check_quantized(arrays, self.sizes["num_classes"])
         super().check_values({**arrays, "probs": probs[prediction_mask(probs)]})

@@ -105,7 +105,7 @@ class Blend:
         if not self.intercept:
             return (
                 f"It is the shared student: adapting and calibrating it needs {MIN_SAMPLES} "
-                f"labeled samples, but there are {self.num_samples}."
+                f"samples with the student's labels, but there are {self.num_samples}."
             )
         calibrated = ", calibrated on the site's labels" if self.temperature else ""
         if self.weight == 1:

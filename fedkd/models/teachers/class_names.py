@@ -15,6 +15,7 @@ from fedkd._utils.arrays import Float64Array
 from fedkd.data.class_overlap import as_inline_table, find_lookalikes
 from fedkd.data.class_table import NO_CLASSES, ClassTable, are_placeholders
 from fedkd.errors import ArgumentError, ModelError, StructuredError, closest
+from fedkd.models.teachers.label_maps import LabelMap, mapped_names
 
 Names = tuple[str, ...]
 # Around a label in a language model's answer, including the marks of a space in a token.
@@ -132,7 +133,7 @@ def match_outputs(
     names: Sequence[str],
     probs: Float64Array,
     class_names: Sequence[str],
-    label_map: Mapping[str, str],
+    label_map: LabelMap,
     **options: Any,
 ) -> tuple[Float64Array, Float64Array]:
     """Turn a teacher's probabilities into those of the student's classes.
@@ -174,7 +175,7 @@ def match_outputs(
 def match_classes(
     names: Sequence[str],
     class_names: Sequence[str],
-    label_map: Mapping[str, str],
+    label_map: LabelMap,
     *,
     table: ClassTable = NO_CLASSES,
     drop: bool = False,
@@ -188,7 +189,7 @@ def match_classes(
         names: The teacher's classes, in the order of its outputs.
         class_names: The student's classes.
         label_map: The student's name for each of the teacher's classes that it calls differently.
-            Classes that get the same name are merged.
+            Classes that get the same name are merged, and one with several names is divided evenly.
         table: Their declared numbers and other names, by which the rest are looked up.
         drop: Whether to discard the classes that the student lacks, instead of refusing them.
         strays: Names that are discarded in any case if the student lacks them.
@@ -196,7 +197,7 @@ def match_classes(
         error: The type of these errors.
 
     Returns:
-        Zeros and ones, shape (num_outputs, num_classes).
+        Fractions, shape (num_outputs, num_classes).
 
     Example:
         >>> np.array([0.9, 0.1]) @ match_classes(["POS", "bad"], ["bad", "good"], {"POS": "good"})
@@ -212,11 +213,14 @@ def match_classes(
             raise error(message, key=key, value=name, suggestion=closest(name, names))
     table = table.with_classes(class_names)
     found = table.look_up([name for name in names if name not in label_map])
-    targets = table.look_up(set(label_map.values()))
-    mapped = [targets[label_map[name]] if name in label_map else found[name] for name in names]
+    targets = table.look_up({n for name in label_map for n in mapped_names(name, label_map)})
     positions = {name: index for index, name in enumerate(class_names)}
-    indices = np.array([positions.get(name, -1) for name in mapped])
-    matches = indices[:, None] == np.arange(len(class_names))
+    matches = np.zeros((len(names), len(class_names)))
+    mapped = set()
+    for row, name in zip(matches, names, strict=True):
+        own = [(targets if name in label_map else found)[n] for n in mapped_names(name, label_map)]
+        row[[positions[n] for n in own if n in positions]] = 1 / len(own)
+        mapped.update(own)
     unknown = [name for name, row in zip(given, matches, strict=True) if not row.any()]
     unknown = [name for name in unknown if name not in strays] if matches.any() else unknown
     if unknown and not (drop and matches.any()):
@@ -231,4 +235,4 @@ def match_classes(
             code="unmapped_classes",
             hint="Look up what each one meant in the teacher's training.",
         )
-    return np.asarray(matches, np.float64)
+    return matches

@@ -194,9 +194,8 @@ def personalize_client(
         is_fair = files.has_fair_tests
         if config.deployed:  # A simulation has already chosen its test samples.
             site, is_fair = _keep_fair_tests(site, files)
-        result, recipe = fit_personalized(
-            student, site.train, site.own_model, site.queries, site.test
-        )
+        train, test = site.fine_samples
+        result, recipe = fit_personalized(student, train, site.own_model, site.queries, test)
         own = None
         if recipe is None:
             own = site.predict_pretrained(site.test.inputs)

@@ -118,7 +118,7 @@ def instance_weight_bytes(num_samples: int, num_classes: int, chunk_size: int) -
     total = 0
     for size, count in _chunk_sizes(num_samples, chunk_size).items():
         arrays = Probabilities(num_classes=num_classes).zeros(size)
-        del arrays["classes"]  # The frequencies take their place.
+        del arrays["classes"], arrays["nesting"]  # The frequencies take their place.
         arrays["class_prior"] = arrays["class_prior"].astype(np.float32)
         total += count * (release_bytes(arrays) - release_bytes({"probs": arrays["probs"]}))
     return total

@@ -1,0 +1,92 @@
+"""Find the classes of one teacher that include classes of others.
+
+A *nesting* has a row per teacher, which gives each class the index of the teacher's output that
+includes it, or -1. A coarse class such as ``cards`` is *resolved*: its samples all belong to finer
+classes, which replace it. A class such as ``other`` includes whatever its teacher lacks, and stays
+for the samples that remain.
+"""
+
+import numpy as np
+
+from fedkd._utils.arrays import BoolArray, Int64Array
+from fedkd.aggregation.class_claims import MAJORITY, MIN_CLAIM, TINY, Claims, find_anchors
+
+# A class that merely attracts foreign samples has its own too, which finer classes do not explain.
+MIN_RANK = 0.93  # of how well they explain its anchors, among the samples that it rejects
+MIN_EXPLAINED = 0.75  # the same, not as a rank, if no teacher has two of the finer classes
+MIN_MARGIN = 0.1  # from its median claim to the highest reverse claim
+MIN_MEMBER_CLAIM = 0.3  # on any further class, once it is known to be coarse
+# For `other`: how many of the classes that a teacher lacks it must claim, at how many of its
+# teachers, and their summed frequency as a multiple of its own.
+MIN_LACKING, MIN_TEACHERS, FREQUENCY_RATIOS = 0.7, 0.6, (0.5, 1.5)
+
+
+def find_nesting(
+    claims: Claims, declared: Int64Array, is_kept: BoolArray
+) -> tuple[Int64Array, BoolArray]:
+    """Complete a declared nesting, and mark the classes that this resolves.
+
+    Args:
+        claims: The teachers' answers.
+        declared: The nesting that the sites declare, shape (num_teachers, num_classes).
+        is_kept: Marks the classes that include no other, shape (num_classes,).
+    """
+    is_resolved = _find_coarse(claims, is_kept)
+    is_lacking = ~claims.has_class & (declared < 0) & claims.has_class.any(axis=0) & ~is_resolved
+    is_rest = _find_rests(claims, is_lacking) & ~is_resolved & ~is_kept
+    nesting = declared.copy()
+    for row, own, lacking in zip(nesting, claims.has_class, is_lacking, strict=True):
+        heads = np.flatnonzero(own & (is_resolved | is_rest))
+        if not len(heads):
+            continue
+        scores = claims.claims[heads] * (claims.claims[heads] > MIN_MEMBER_CLAIM)
+        scores = np.where(is_rest[heads, None], TINY, scores) * lacking
+        members = np.flatnonzero(scores.any(axis=0))
+        row[members] = heads[scores[:, members].argmax(axis=0)]
+        row[row[members]] = row[members]
+    return nesting, is_resolved
+
+
+def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
+    """Mark the classes whose samples all belong to two or more classes of other teachers."""
+    has_class, rivals = claims.has_class, claims.are_rivals
+    is_coarse = np.zeros(len(is_kept), bool)
+    is_answered = claims.shares.max(axis=0) > MAJORITY
+    for index in np.flatnonzero((claims.is_claimed.sum(axis=1) > 1) & is_answered & ~is_kept):
+        inside = claims.is_claimed[index]
+        margin = (
+            np.median(claims.claims[index, inside]) - claims.reverse_claims[index, inside].max()
+        )
+        explained = claims.explained(inside)
+        order = np.argsort(explained)
+        rejected = (claims.means[index] - claims.shares[order, index]).clip(0)
+        anchors = find_anchors(claims.shares[order, index, None], power=8)[:, 0]
+        rank = anchors @ rejected.cumsum() / (rejected.sum() + TINY)
+        is_split = (has_class[:, inside].sum(axis=1) > 1) & has_class[:, ~inside].any(axis=1)
+        is_covered = anchors @ explained[order] > MIN_EXPLAINED
+        is_covered &= (rivals[index] @ rivals)[inside].all()
+        is_coarse[index] = (
+            margin > MIN_MARGIN and rank > MIN_RANK and (is_split.any() or is_covered)
+        )
+    # Without a shared class, one match may be chance, since foreign samples must go somewhere.
+    is_apart = ~(has_class & (has_class.sum(axis=0) > 1)).any(axis=1)
+    is_doubtful = is_apart & ((has_class & is_coarse).sum(axis=1) < 2)
+    return np.asarray(is_coarse & ~has_class[is_doubtful].any(axis=0))
+
+
+def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:
+    """Mark the classes that most of their teachers answer for the classes that they lack."""
+    votes = np.zeros(is_lacking.shape[1])
+    for index in np.flatnonzero(is_lacking.any(axis=1) & (claims.has_class.sum(axis=1) > 1)):
+        own, lacking = claims.has_class[index], is_lacking[index]
+        probs = claims.read(index)[:, own]
+        responses = probs.T @ claims.anchors
+        on_rivals = responses[:, own][~np.eye(own.sum(), dtype=bool)].reshape(own.sum(), -1)
+        base = np.median(on_rivals, axis=1, keepdims=True)
+        levels = (find_anchors(probs) * probs).sum(axis=0)[:, None]
+        is_claimed = responses[:, lacking] - base > MIN_CLAIM * (levels - base)
+        ratios = claims.means[lacking].sum() / (probs.mean(axis=0) + TINY)
+        is_as_frequent = (FREQUENCY_RATIOS[0] < ratios) & (ratios < FREQUENCY_RATIOS[1])
+        votes[own] += (is_claimed.mean(axis=1) >= MIN_LACKING) & is_as_frequent
+    voters = (claims.has_class & is_lacking.any(axis=1, keepdims=True)).sum(axis=0)
+    return np.asarray((votes > 1) & (votes > MIN_TEACHERS * voters))

@@ -1,0 +1,52 @@
+"""Score a site whose labels are coarser than the student's classes, on summed probabilities."""
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from fedkd._utils.arrays import BoolArray, FloatArray, Int64Array
+
+
+def coarse_labels(
+    labels: Int64Array, nesting: Int64Array | None
+) -> Iterator[tuple[int, BoolArray]]:
+    """Yield each class that includes others at a site, and those, unless its labels have them.
+
+    Args:
+        labels: The site's labels, shape (num_samples,).
+        nesting: Its row of a :mod:`~fedkd.aggregation.nesting`, if any.
+    """
+    if nesting is None:
+        return
+    classes = np.arange(len(nesting))
+    for head in np.flatnonzero(nesting == classes).tolist():
+        members = (nesting == head) & (classes != head)
+        if members.any() and not np.isin(labels, classes[members]).any():
+            yield head, members
+
+
+def sum_nested(probs: FloatArray, labels: Int64Array, nesting: Int64Array | None) -> FloatArray:
+    """Move the probabilities (num_samples, num_classes) to the site's :func:`coarse_labels`.
+
+    Example:
+        >>> sum_nested(np.array([[0, 0.3, 0.3, 0.4]]), np.array([0]), np.array([0, 0, 0, -1]))
+        array([[0.6, 0. , 0. , 0.4]])
+    """
+    for head, members in coarse_labels(labels, nesting):
+        total = probs[:, members].sum(axis=1)
+        probs = probs * ~members
+        probs[:, head] += total
+    return probs
+
+
+def sum_by_site(
+    probs: FloatArray, labels: Int64Array, owners: Int64Array, nesting: Int64Array | None
+) -> FloatArray:
+    """Apply :func:`sum_nested` to the samples of each site, whose index is in ``owners``."""
+    if nesting is None:
+        return probs
+    probs = probs.copy()
+    for index in np.flatnonzero((nesting >= 0).any(axis=1)):
+        rows = owners == index
+        probs[rows] = sum_nested(probs[rows], labels[rows], nesting[index])
+    return probs

@@ -1,0 +1,140 @@
+"""Teachers with a class that includes classes of others."""
+
+import warnings
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.linear_model import LogisticRegression
+
+import fedkd
+from fedkd.errors import ArgumentError, FedkdWarning, ModelError
+from fedkd.metrics.nested_classes import sum_by_site
+from fedkd.results.seed_result import read_result
+
+FINE = [f"{group}{index}" for group in "abc" for index in range(3)]
+COLUMNS = [f"x{index}" for index in range(len(FINE))]
+
+
+def members(groups):
+    return [name for name in FINE if name[0] in groups]
+
+
+def rows(seed, coarse="", rest="", size=270):
+    """Draw samples. Each group in ``coarse`` has one label, and those in ``rest`` share one."""
+    rng = np.random.default_rng(seed)
+    labels = rng.integers(len(FINE), size=size)
+    frame = pd.DataFrame(5 * np.eye(len(FINE))[labels] + rng.normal(size=(size, len(FINE))))
+    names = [FINE[label] for label in labels]
+    names = ["other" if n[0] in rest else f"any_{n[0]}" if n[0] in coarse else n for n in names]
+    return frame.set_axis(COLUMNS, axis="columns").assign(label=names)
+
+
+def train(site):
+    return LogisticRegression().fit(site[COLUMNS], site["label"])
+
+
+def distill(sites, **options):
+    """Return the student's accuracy on the fine classes, and the nesting that it reports."""
+    names = sorted({label for site in sites for label in site["label"]})
+    public, test = rows(100, size=600)[COLUMNS], rows(101)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", FedkdWarning)
+        student = fedkd.distill(
+            list(map(train, sites)), public, input_column=COLUMNS, class_names=names, **options
+        )
+    found = [str(w.message) for w in caught if getattr(w.message, "code", "") == "nested_classes"]
+    return np.mean(student.predict(test[COLUMNS]) == test["label"]), " ".join(found)
+
+
+@pytest.mark.parametrize("coarse", [("abc", "", ""), ("ab", "bc", "ac")])
+def test_coarse_classes_are_resolved(coarse):
+    accuracy, message = distill([rows(seed, groups) for seed, groups in enumerate(coarse)])
+    assert accuracy > 0.95
+    assert all(f"'any_{g}' is resolved into {', '.join(members(g))}" in message for g in "abc")
+
+
+def test_other_gives_its_samples_to_the_classes_that_a_site_lacks():
+    accuracy, message = distill([rows(s, rest=r) for s, r in enumerate(["ab", "bc", "ac"])])
+    assert accuracy > 0.9
+    assert "'other' includes the classes that its site lacks" in message
+
+
+@pytest.mark.parametrize("own", [("ab", "bc", "ac"), ("a", "b", "c"), ("abc", "a", "b")])
+def test_flat_classes_are_not_nested(own):
+    sites = [
+        rows(seed).loc[lambda f, g=g: f["label"].isin(members(g))] for seed, g in enumerate(own)
+    ]
+    assert not distill(sites)[1]
+
+
+def test_lists_declare_a_nesting_and_an_empty_one_keeps_a_class():
+    sites = [rows(0, "ab"), rows(1, "ab"), rows(2)]
+    declared = {f"any_{group}": members(group) for group in "ab"}
+    accuracy, message = distill(sites, label_maps={0: declared, 1: declared})
+    assert accuracy > 0.95 and not message
+    _, message = distill(sites, label_maps={0: {"any_a": []}})
+    assert "any_b" in message and "any_a" not in message
+
+
+@pytest.mark.parametrize(
+    ("label_maps", "match"),
+    [
+        ({0: {"a": ["a", "b"]}}, "circular: \"'a' includes 'a'"),
+        ({0: {"a": ["b", "c"]}, 1: {"b": ["a", "c"]}}, "circular"),
+        ({0: {"a": ["b", "d"]}}, "names 'd', but the classes are a, b, c"),
+        ({0: {"x": ["a", "b"], "y": ["b", "c"]}}, "puts 'b' into two classes"),
+    ],
+)
+def test_invalid_nesting_is_refused_before_any_teacher_is_asked(label_maps, match):
+    def teacher(texts):
+        pytest.fail("The teacher was asked.")
+
+    with pytest.raises(ArgumentError, match=match):
+        fedkd.distill([teacher] * 2, ["one", "two"], class_names=list("abc"), label_maps=label_maps)
+
+
+def test_only_a_site_with_coarse_labels_is_scored_on_sums():
+    probs = np.tile([0, 0.3, 0.3, 0.4], (3, 1))
+    nesting = np.array([[0, 0, 0, -1], [-1] * 4, [0, 0, 0, -1]])
+    summed = sum_by_site(probs, np.array([0, 3, 1]), np.arange(3), nesting)
+    np.testing.assert_allclose(summed, [[0.6, 0, 0, 0.4], probs[1], probs[2]])
+
+
+def fit(tmp_path, label_map, **overrides):
+    sites = {"north": rows(0, "abc"), "south": rows(1), "east": rows(2)}
+    teachers = {n: {"model": train(site), "num_train_samples": 270} for n, site in sites.items()}
+    teachers["north"]["label_map"] = label_map
+    tests = {"north": rows(3, "abc"), "south": rows(4), "east": rows(5)}
+    return fedkd.fit(
+        {name: {"train": site, "test": tests[name]} for name, site in sites.items()},
+        teachers=teachers,
+        public=rows(100, size=600)[COLUMNS],
+        overrides={"run.output_dir": str(tmp_path), **overrides},
+    )
+
+
+@pytest.mark.whole_run
+@pytest.mark.parametrize("masked", [False, True])
+def test_run_scores_its_coarse_site_on_summed_probabilities(tmp_path, masked):
+    declared = {f"any_{group}": members(group) for group in "abc"} if masked else {}
+    settings = {"privacy.secure_aggregation": masked, "clients.evaluate_student": True}
+    result = fit(tmp_path, declared, **settings)
+    test = rows(101)
+    assert np.mean(result.student.predict(test[COLUMNS]) == test["label"]) > 0.95
+    assert result.sites.loc["north", ["student", "personalized"]].min() > 0.95
+    assert read_result(result.seeds[0]).client_evaluation["scores"]["accuracy"] > 0.9
+    codes = {warning.code for warning in result.warnings}
+    assert ("nested_classes" in codes) != masked
+    assert not codes & {"lost_classes", "unprotected_classes", "few_public_samples"}
+
+
+@pytest.mark.whole_run
+def test_masked_run_says_first_that_it_cannot_see_a_nesting(tmp_path):
+    result = fit(tmp_path, {}, **{"privacy.secure_aggregation": True, "run.baselines": False})
+    assert result.warnings[0].code == "unprotected_classes"
+
+
+def test_run_refuses_an_unknown_class_in_a_list(tmp_path):
+    with pytest.raises(ModelError, match="names 'a9'"):
+        fit(tmp_path, {"any_a": ["a0", "a9"]})
