@@ -223,7 +223,7 @@ def _evaluate(client: Client, nesting: Int64Array | None) -> dict[str, Metrics]:
             probs[~np.isfinite(probs).all(axis=1)] = 1 / probs.shape[1]
             if not client.policy.protected_unit:  # One label could change all samples' scores.
                 nesting = site_nesting(client.folder, client.config)
-                probs = np.asarray(sum_nested(probs, test.label, nesting))
+                probs = sum_nested(probs, test.label, nesting)
             metrics["student"] = score_predictions(probs, test.label.tolist())
             save_predictions(client, probs, test)
             # A client that sends only statistics has no teacher to evaluate.

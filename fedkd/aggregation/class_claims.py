@@ -168,7 +168,7 @@ def confirm_frequencies(claims: Claims, is_resolved: BoolArray) -> Confirmation:
         confirmed = np.maximum(confirmed, np.sort(means, axis=0)[-2:][0])
     rest = (1 - claims.means).clip(MIN_EVIDENCE)
     evidence = claims.excess * rest**exponents
-    for index in np.flatnonzero(is_alone):
+    for index in np.flatnonzero(is_alone).tolist():
         free = (1 - claims.explained(claims.is_overrun[index] & ~is_resolved)).clip(0)
         evidence[:, index] *= free
         trust = np.interp(exponents[index], EXPONENTS[::-1], (1, 0))

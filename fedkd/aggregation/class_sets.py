@@ -22,7 +22,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, FloatArray, Int64Array
+from fedkd._utils.arrays import (
+    AnyArray,
+    BoolArray,
+    Float32Array,
+    Float64Array,
+    FloatArray,
+    Int64Array,
+)
 from fedkd.aggregation.chunks import (
     chunk_slices,
     compute_weights,
@@ -50,7 +57,7 @@ MIN_ANSWERED = 1e-4  # a mean probability, well above that of the smoothing
 MIN_RELATIVE_COUNT = 0.2  # of a class's samples to the mean class's
 
 
-def find_answered_classes(probs: FloatArray) -> BoolArray:
+def find_answered_classes(probs: AnyArray) -> BoolArray:
     """Mark the outputs that a teacher uses, given probabilities (num_samples, num_classes).
 
     A network has an output for every class of its head, also for those that it never learned.

@@ -77,7 +77,8 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
 def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:
     """Mark the classes that most of their teachers answer for the classes that they lack."""
     votes = np.zeros(is_lacking.shape[1])
-    for index in np.flatnonzero(is_lacking.any(axis=1) & (claims.has_class.sum(axis=1) > 1)):
+    can_vote = is_lacking.any(axis=1) & (claims.has_class.sum(axis=1) > 1)
+    for index in np.flatnonzero(can_vote).tolist():
         own, lacking = claims.has_class[index], is_lacking[index]
         probs = claims.read(index)[:, own]
         responses = probs.T @ claims.anchors

@@ -4,12 +4,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fedkd._utils.arrays import BoolArray, FloatArray, Int64Array
+from fedkd._utils.arrays import AnyArray, BoolArray
 
 
-def coarse_labels(
-    labels: Int64Array, nesting: Int64Array | None
-) -> Iterator[tuple[int, BoolArray]]:
+def coarse_labels(labels: AnyArray, nesting: AnyArray | None) -> Iterator[tuple[int, BoolArray]]:
     """Yield each class that includes others at a site, and those, unless its labels have them.
 
     Args:
@@ -25,7 +23,7 @@ def coarse_labels(
             yield head, members
 
 
-def sum_nested(probs: FloatArray, labels: Int64Array, nesting: Int64Array | None) -> FloatArray:
+def sum_nested(probs: AnyArray, labels: AnyArray, nesting: AnyArray | None) -> AnyArray:
     """Move the probabilities (num_samples, num_classes) to the site's :func:`coarse_labels`.
 
     Example:
@@ -40,8 +38,8 @@ def sum_nested(probs: FloatArray, labels: Int64Array, nesting: Int64Array | None
 
 
 def sum_by_site(
-    probs: FloatArray, labels: Int64Array, owners: Int64Array, nesting: Int64Array | None
-) -> FloatArray:
+    probs: AnyArray, labels: AnyArray, owners: AnyArray, nesting: AnyArray | None
+) -> AnyArray:
     """Apply :func:`sum_nested` to the samples of each site, whose index is in ``owners``."""
     if nesting is None:
         return probs

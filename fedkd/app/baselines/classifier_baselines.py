@@ -94,7 +94,7 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
         baselines[SITE_EFFECT_BASELINE] = pooled["by_site"].astype(np.float64)
     predictions = read_arrays(folder.predictions_file)
     labels = predictions["y_true"], predictions["client"], predictions.get("nesting")
-    baselines = {key: np.asarray(sum_by_site(probs, *labels)) for key, probs in baselines.items()}
+    baselines = {key: sum_by_site(probs, *labels) for key, probs in baselines.items()}
     for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(folder.predictions_dtype)
     write_arrays(folder.predictions_file, predictions)

@@ -82,7 +82,7 @@ class Probabilities(ArrayRelease):
         probs = arrays["probs"]
         if "classes" in arrays and arrays["classes"].max() != 1:
             raise ReleaseError("$key must mark at least one class with 1.", key="classes")
-        if "nesting" in arrays and arrays["nesting"].max() > 2 * len(arrays["nesting"]):
+        if "nesting" in arrays and int(arrays["nesting"].max()) > 2 * len(arrays["nesting"]):
             raise ReleaseError("$key must number the teacher's outputs.", key="nesting")
         if is_quantized(arrays):
             check_quantized(arrays, self.sizes["num_classes"])

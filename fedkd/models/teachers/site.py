@@ -35,7 +35,7 @@ class BroughtSite:
 
     Attributes:
         samples: The site's samples and their format.
-        numbering: As in :class:`~fedkd.models.teachers.base.Site`.
+        numbering: As in :class:`~fedkd.models.teachers.base.TeacherSite`.
     """
 
     samples: SiteSamples
