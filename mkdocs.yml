@@ -46,6 +46,7 @@ nav:
       - Threat model: threat-model.md
   - Methods and evidence:
       - Anchored rounds: methods/anchored.md
+      - Different classes: methods/classes.md
       - KNOT: methods/knot.md
       - LELP: methods/lelp.md
       - Topic models: methods/topics.md
