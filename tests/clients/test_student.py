@@ -111,7 +111,7 @@ def test_student_is_evaluated_without_subnormal_numbers_under_dp(
     )
     products = []
 
-    def evaluate_subnormal(client):
+    def evaluate_subnormal(client, nesting):
         products.append(float(torch.tensor(1e-30) * 1e-10))
         return {}
 

@@ -5,7 +5,7 @@ import pytest
 from flwr.app import RecordDict
 
 from fedkd.errors import PolicyError, QuorumError, ReleaseError
-from fedkd.federation._flower.executor import _Pending
+from fedkd.federation._flower.executor import _is_training
 from fedkd.federation.protocol.compression import compress_reply
 from fedkd.federation.protocol.messages import (
     Failure,
@@ -225,4 +225,4 @@ def test_only_training_steps_are_exempt_from_the_timeout(tmp_path):
     server.training_steps = {"train"}
     for name in ("train", "predict_transfer"):
         message = server._message(Request("a", "train.step", name, {"step": name}), 0, None)
-        assert _Pending(message, 0).is_training == (name == "train")
+        assert _is_training(message) == (name == "train")

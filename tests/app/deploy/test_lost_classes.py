@@ -111,7 +111,7 @@ def test_job_waits_for_the_only_statistics_of_a_class(tmp_path, monkeypatch):
 
 def test_only_a_teacher_that_has_answered_declares_classes():
     teachers = SimpleNamespace(num_teachers=2, num_classes=3, class_counts=None, mask=None)
-    teachers.coverage = None
+    teachers.coverage = teachers.nesting = None
     assert find_declared(teachers) is None
     teachers.coverage = np.array([[1, 0.2, 0], [0, 1, 1]])  # A secure sum has fractions.
     assert find_declared(teachers).all()
