@@ -21,6 +21,7 @@ MIN_ASYMMETRY = 0.3  # from a claim to its reverse. Two classes that are alike c
 # theirs rise. At the first its teacher answers it regardless, and at the second it is so frequent.
 RELATIVE_DROPS, EXPONENTS = (0.1, 0.28), (2, -1)
 MAJORITY = 0.5
+FULL_CLAIM = 0.8  # from which a teacher cannot tell the samples from its own
 MIN_FIRMNESS = 0.6  # the probability of both answers, from which two contradict each other
 
 
@@ -100,9 +101,14 @@ class Claims:
         return np.asarray(responses.T / (np.diag(responses) + TINY))
 
     @cached_property
+    def is_wider(self) -> BoolArray:
+        """At [a, b], whether b takes a's samples far more than a takes b's."""
+        return np.asarray(self.reverse_claims - self.claims > MIN_ASYMMETRY)
+
+    @cached_property
     def is_claimed(self) -> BoolArray:
-        """At [a, b], whether a takes b's samples, and no teacher has both."""
-        return np.asarray(~self.are_rivals & (self.claims > MIN_CLAIM))
+        """At [a, b], whether a takes b's samples, b is no wider, and no teacher has both."""
+        return np.asarray(~self.are_rivals & (self.claims > MIN_CLAIM) & ~self.is_wider)
 
     @cached_property
     def is_overrun(self) -> BoolArray:
@@ -169,8 +175,11 @@ def confirm_frequencies(claims: Claims, is_resolved: BoolArray) -> Confirmation:
     rest = (1 - claims.means).clip(MIN_EVIDENCE)
     evidence = claims.excess * rest**exponents
     for index in np.flatnonzero(is_alone).tolist():
-        free = (1 - claims.explained(claims.is_overrun[index] & ~is_resolved)).clip(0)
+        inside = claims.is_overrun[index] & ~is_resolved
+        free = (1 - claims.explained(inside)).clip(0)
         evidence[:, index] *= free
+        # A dominant class attracts foreign samples too, but only an `other` takes them as its own.
+        free = (1 - claims.explained(inside & (claims.claims[index] > FULL_CLAIM))).clip(0) ** 2
         trust = np.interp(exponents[index], EXPONENTS[::-1], (1, 0))
         if (own := trust * np.mean(claims.shares[:, index] * free)) > MAJORITY:
             # Most samples cannot exceed the mean by much, so no evidence would show this.

@@ -54,6 +54,7 @@ SKEWED_COVERAGE = 0.5  # of the classes that such a teacher lacks
 # Of a frequency to its limit, which is an estimate: from where the limit applies, and in full.
 TOLERANCES = (1.5, 1.75)
 MIN_ANSWERED = 1e-4  # a mean probability, well above that of the smoothing
+RELATIVE_FREQUENCIES = (1.2, 1.8)  # likewise to that of equal classes, near which it takes little
 MIN_RELATIVE_COUNT = 0.2  # of a class's samples to the mean class's
 
 
@@ -272,6 +273,7 @@ def _limit_frequencies(probs: Float32Array, limits: Float64Array) -> Float32Arra
     factors = np.ones(len(limits), np.float32)
     means = probs.mean(axis=0, dtype=np.float64).clip(TINY)
     strength = np.interp(means / limits.clip(TINY), TOLERANCES, (0, 1))
+    strength *= np.interp(means * np.count_nonzero(means > TINY), RELATIVE_FREQUENCIES, (0, 1))
     limits = np.where(strength > 0, means * (limits / means) ** strength, 1)
     for _ in range(NUM_UPDATES):
         means = _normalize(probs * factors).mean(axis=0, dtype=np.float64)

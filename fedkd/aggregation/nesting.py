@@ -15,6 +15,7 @@ from fedkd.aggregation.class_claims import MAJORITY, MIN_CLAIM, TINY, Claims, fi
 MIN_RANK = 0.93  # of how well they explain its anchors, among the samples that it rejects
 MIN_EXPLAINED = 0.75  # the same, not as a rank, if no teacher has two of the finer classes
 MIN_MARGIN = 0.1  # from its median claim to the highest reverse claim
+CLEAR_EXPLAINED, CLEAR_MARGIN = 0.82, 0.33  # the same two, for its teacher's only coarse class
 MIN_MEMBER_CLAIM = 0.3  # on any further class, once it is known to be coarse
 # For `other`: how many of the classes that a teacher lacks it must claim, at how many of its
 # teachers, and their summed frequency as a multiple of its own.
@@ -40,6 +41,7 @@ def find_nesting(
         if not len(heads):
             continue
         scores = claims.claims[heads] * (claims.claims[heads] > MIN_MEMBER_CLAIM)
+        scores *= ~claims.is_wider[heads]
         scores = np.where(is_rest[heads, None], TINY, scores) * lacking
         members = np.flatnonzero(scores.any(axis=0))
         row[members] = heads[scores[:, members].argmax(axis=0)]
@@ -50,7 +52,7 @@ def find_nesting(
 def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
     """Mark the classes whose samples all belong to two or more classes of other teachers."""
     has_class, rivals = claims.has_class, claims.are_rivals
-    is_coarse = np.zeros(len(is_kept), bool)
+    is_coarse, is_clear = np.zeros((2, len(is_kept)), bool)
     is_answered = claims.shares.max(axis=0) > MAJORITY
     for index in np.flatnonzero((claims.is_claimed.sum(axis=1) > 1) & is_answered & ~is_kept):
         inside = claims.is_claimed[index]
@@ -68,10 +70,12 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
         is_coarse[index] = (
             margin > MIN_MARGIN and rank > MIN_RANK and (is_split.any() or is_covered)
         )
-    # Without a shared class, one match may be chance, since foreign samples must go somewhere.
-    is_apart = ~(has_class & (has_class.sum(axis=0) > 1)).any(axis=1)
-    is_doubtful = is_apart & ((has_class & is_coarse).sum(axis=1) < 2)
-    return np.asarray(is_coarse & ~has_class[is_doubtful].any(axis=0))
+        is_clear[index] = margin > CLEAR_MARGIN and anchors @ explained[order] > CLEAR_EXPLAINED
+    # One match may be chance, since foreign samples must go somewhere.
+    is_connected = (has_class & (has_class.sum(axis=0) > 1)).any(axis=1)
+    has_several = (has_class & is_coarse).sum(axis=1) > 1
+    is_sure = has_class[has_several].any(axis=0) | is_clear & has_class[is_connected].any(axis=0)
+    return np.asarray(is_coarse & is_sure)
 
 
 def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:

@@ -276,6 +276,7 @@ def distill(
             batch_size=config.batch_size,
             num_generated=num_generated,
             code_version=code_version,
+            has_counts=class_counts is not None,
         )
         limitations = method.limitations(
             num_classes=len(classes),

@@ -82,6 +82,7 @@ def query_teachers(
     batch_size: int,
     num_generated: int = 0,
     code_version: str | None = None,
+    has_counts: bool = False,
 ) -> tuple[Names, Float32Array, Float64Array | None, Int64Array | None]:
     """Run all teachers on the transfer set, and align their classes.
 
@@ -95,6 +96,7 @@ def query_teachers(
         batch_size: The most samples that a teacher that is an ``nn.Module`` gets at once.
         num_generated: The number of augmented samples, which come last.
         code_version: As in ``distill``.
+        has_counts: Whether class counts say how far to trust each output, used or not.
 
     Returns:
         The classes, probabilities of shape (num_samples, num_teachers, num_classes) with zeros
@@ -140,6 +142,8 @@ def query_teachers(
     }
     warn_all(_check_answered(aligned))
     has_class = np.array(list(map(find_answered_classes, aligned.values())), np.float64)
+    if has_counts:
+        has_class = np.array([matrix.any(axis=0) for _, matrix in matched.values()], np.float64)
     coverage = None if has_class.all() and nesting is None else has_class
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]

@@ -48,3 +48,22 @@ def sum_by_site(
         rows = owners == index
         probs[rows] = sum_nested(probs[rows], labels[rows], nesting[index])
     return probs
+
+
+def divide_nested(probs: AnyArray, nesting: AnyArray | None) -> AnyArray:
+    """Divide a teacher's coarse outputs evenly among their classes, as its ``label_map`` would.
+
+    Example:
+        >>> divide_nested(np.array([[0.6, 0, 0, 0.4]]), np.array([0, 0, 0, -1]))
+        array([[0. , 0.3, 0.3, 0.4]])
+    """
+    for head, members in coarse_labels(np.empty(0), nesting):
+        probs = probs + probs[:, [head]] * members / members.sum()
+        probs[:, head] = 0
+    return probs
+
+
+def mark_coarse(nesting: AnyArray) -> BoolArray:
+    """Mark the classes that include others at any site, shape (num_classes,)."""
+    heads = [head for row in nesting for head, _ in coarse_labels(np.empty(0), row)]
+    return np.isin(np.arange(nesting.shape[1]), heads)

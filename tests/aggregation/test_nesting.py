@@ -60,6 +60,14 @@ def test_other_gives_its_samples_to_the_classes_that_a_site_lacks():
     assert "'other' includes the classes that its site lacks" in message
 
 
+def test_other_of_a_single_site_keeps_the_samples_that_no_site_names():
+    sites = [rows(0).query("label < 'c'"), rows(1).query("label < 'c'"), rows(2, rest="bc")]
+    public, test = rows(100, size=600)[COLUMNS], rows(101, rest="c")
+    student = fedkd.distill(list(map(train, sites)), public, input_column=COLUMNS)
+    is_right = student.predict(test[COLUMNS]) == test["label"]
+    assert is_right[test["label"] == "other"].mean() > 0.6 and is_right.mean() > 0.8
+
+
 @pytest.mark.parametrize("own", [("ab", "bc", "ac"), ("a", "b", "c"), ("abc", "a", "b")])
 def test_flat_classes_are_not_nested(own):
     sites = [
@@ -124,6 +132,7 @@ def test_run_scores_its_coarse_site_on_summed_probabilities(tmp_path, masked):
     assert np.mean(result.student.predict(test[COLUMNS]) == test["label"]) > 0.95
     assert result.sites.loc["north", ["student", "personalized"]].min() > 0.95
     assert read_result(result.seeds[0]).client_evaluation["scores"]["accuracy"] > 0.9
+    assert "On all 9 classes" in result.verdict[0]
     codes = {warning.code for warning in result.warnings}
     assert ("nested_classes" in codes) != masked
     assert not codes & {"lost_classes", "unprotected_classes", "few_public_samples"}
@@ -133,6 +142,18 @@ def test_run_scores_its_coarse_site_on_summed_probabilities(tmp_path, masked):
 def test_masked_run_says_first_that_it_cannot_see_a_nesting(tmp_path):
     result = fit(tmp_path, {}, **{"privacy.secure_aggregation": True, "run.baselines": False})
     assert result.warnings[0].code == "unprotected_classes"
+
+
+@pytest.mark.whole_run
+@pytest.mark.parametrize("kind", ["coarse", "rest"])
+def test_teachers_that_the_run_trains_are_resolved_too(tmp_path, kind):
+    sites = {
+        str(seed): rows(seed, **{kind: groups}) for seed, groups in enumerate(["ab", "bc", "ac"])
+    }
+    settings = {"run.output_dir": str(tmp_path), "run.baselines": False}
+    result = fedkd.fit(sites, public=rows(100, size=600)[COLUMNS], overrides=settings)
+    test = rows(101)
+    assert np.mean(result.student.predict(test[COLUMNS]) == test["label"]) > 0.9
 
 
 def test_run_refuses_an_unknown_class_in_a_list(tmp_path):

@@ -94,12 +94,13 @@ def _score_classes(folds: Sequence[Outcomes], *, only_new: bool) -> dict[str, An
     """Compare a site's models on the samples of all classes, or of those that it lacks."""
     folds = [fold if "pooled_label" in fold else _pool_own_samples(fold) for fold in folds]
     pooled = _concatenate(folds)
-    is_new = np.concatenate([~fold["classes"][fold["pooled_label"]] for fold in folds])
+    is_fine = ~folds[0].get("is_coarse", np.zeros_like(folds[0]["classes"]))
+    is_new = np.concatenate([(~f["classes"] & is_fine)[f["pooled_label"]] for f in folds])
     rows = is_new if only_new else np.ones_like(is_new)
     hits = {model: pooled[key][rows] for model, key in POOLED_HITS.items() if key in pooled}
     comparison = compare_hits(hits, encode_groups(_name_groups(folds, "pooled_group"))[rows])
     is_own = np.any([fold["classes"] for fold in folds], axis=0)
-    return asdict(comparison) | {"num_classes": int(np.sum(~is_own) if only_new else len(is_own))}
+    return asdict(comparison) | {"num_classes": int(np.sum(is_fine & ~(is_own & only_new)))}
 
 
 def _pool_own_samples(fold: Outcomes) -> Outcomes:

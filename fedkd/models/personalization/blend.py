@@ -102,10 +102,12 @@ class Blend:
 
     def describe(self) -> str:
         """Say in one sentence what the personalized model is."""
+        if not (self.intercept or self.num_samples):
+            return "It is the shared student: the site has no samples, or its labels are coarser."
         if not self.intercept:
             return (
                 f"It is the shared student: adapting and calibrating it needs {MIN_SAMPLES} "
-                f"samples with the student's labels, but there are {self.num_samples}."
+                f"labeled samples, but there are {self.num_samples}."
             )
         calibrated = ", calibrated on the site's labels" if self.temperature else ""
         if self.weight == 1:

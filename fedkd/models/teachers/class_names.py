@@ -224,6 +224,10 @@ def match_classes(
     unknown = [name for name, row in zip(given, matches, strict=True) if not row.any()]
     unknown = [name for name in unknown if name not in strays] if matches.any() else unknown
     if unknown and not (drop and matches.any()):
+        for name in label_map.keys() & set(unknown):
+            message = f"$key maps {name!r} to $value, but the classes are {', '.join(class_names)}."
+            target = mapped_names(name, label_map)[0]
+            raise error(message, key=key, value=target, suggestion=closest(target, class_names))
         unmatched = [name for name in class_names if name not in mapped]
         pairs = [p if p[0] in unknown else p[::-1] for p in find_lookalikes([unknown, unmatched])]
         example = f", such as {as_inline_table(pairs)}" if pairs else ""

@@ -27,7 +27,8 @@ def is_local(model: Any) -> bool:
 
     Example:
         >>> from sklearn.preprocessing import FunctionTransformer
-        >>> is_local(FunctionTransformer(abs)), is_local(FunctionTransformer(lambda x: x))
+        >>> from urllib.request import urlopen
+        >>> is_local(FunctionTransformer(abs)), is_local(FunctionTransformer(urlopen))
         (True, False)
     """
     if inspect.ismethod(model):

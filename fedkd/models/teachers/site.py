@@ -22,7 +22,6 @@ from fedkd.data.types.text import TextPairs
 from fedkd.models.tabular.user_rows import Layout, RowFormat
 from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.teachers.fitted_categories import known_categories
-from fedkd.models.teachers.model_teacher import ModelTeacher
 from fedkd.models.teachers.originals import Originals, SiteSamples
 
 SITE_FILE = "site.json"
@@ -109,6 +108,8 @@ def input_names(inputs: Inputs, data: ReaderConfig) -> Sequence[str]:
 
 def known_spellings(teachers: Iterable[PretrainedTeacher]) -> set[str]:
     """Return the words for a gap, such as "None", that any teacher knows as a category."""
+    from fedkd.models.teachers.model_teacher import ModelTeacher  # noqa: PLC0415  # slow import
+
     distinct = {teacher.model_dump_json(): teacher for teacher in teachers}.values()
     models = (t.open().model for t in distinct if isinstance(t, ModelTeacher) and t.kind)
     known = (cell for model in models for own in known_categories(model) for cell in own)
