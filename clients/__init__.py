@@ -2,7 +2,8 @@
 
 A *release* is anything that leaves a client. The server asks for one by naming a *step*, a
 computation in the algorithm's *schedule*. Start at ``app.py``, which passes each request through
-the privacy gate (``gate.py``) to ``step_runner.py``, and the reply back through the gate.
+the privacy gate (``gate.py``) to ``step_runner.py``, and the reply back through the gate. A
+site's teacher is in ``teachers/classifier_client.py``. ``docs/architecture.md`` maps the core.
 
 Where a release is refused:
 

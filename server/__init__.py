@@ -8,8 +8,8 @@ validation, retries and resuming. Start at ``run_seed`` in ``run.py``, and then 
 - ``runtime.py``, for its ``send``, ``sum`` and ``gather``. ``steps/`` collects each kind of reply,
   and ``requests.py`` sends the messages.
 - ``round_collector.py``, which collects the teachers' predictions.
-- ``round_aggregate.py``, which aggregates them and has the students trained. KNOT's teacher weights
-  are defined in ``fedkd/aggregation/weights.py``.
+- ``round_aggregate.py``, which aggregates them and has the students trained. The table that opens
+  ``docs/architecture.md`` has the files of KNOT, LELP and topics.
 - ``evaluation/``, which scores the students and writes ``result.json``.
 
 Privacy policies are enforced in :mod:`clients`, because clients do not trust the server. These
