@@ -9,8 +9,8 @@ import pandas as pd
 import pytest
 
 import fedkd
-from fedkd.app.engines.inline import InlineGrid
 from fedkd.federation.privacy.ledger import read_ledger
+from tests.flower.apps import PolledGrid
 
 PAGE = (Path(__file__).parents[2] / "docs/own-code.md").read_text("utf-8")
 LIBRARY_BLOCKS, FLOWER_BLOCKS = (
@@ -47,7 +47,7 @@ def test_flower_apps_train_a_student_in_rounds(tmp_path, monkeypatch):
         name = f"site-{context.node_config['partition-id']}"
         return client["app"](message, replace(context, node_config={"name": name}))
 
-    server["app"](InlineGrid(named_node, 5, {}), context=None)
+    server["app"](PolledGrid(named_node, 5, {}), context=None)
     student = fedkd.load_student("runs/work/runs/reviews")
     assert list(student.predict(list(labels))) == list(labels.values())
     ledger = read_ledger(tmp_path / "fedkd/site-0/state/ledger.jsonl")

@@ -11,6 +11,7 @@ from fedkd.app.run.run_files import prepare_run
 from fedkd.app.run.runner import run_scenario
 from fedkd.federation.privacy.ledger_comparison import compare_ledgers
 from fedkd.federation.run_directory import RunDirectory
+from fedkd.models.teachers.base import NUM_TRIED_SAMPLES
 from tests.end_to_end.film_reviews import generate_reviews
 from tests.end_to_end.pretrained_teachers import FiveClients
 from tests.end_to_end.small import run, small
@@ -52,7 +53,7 @@ def test_pretrained_teachers_give_identical_results_on_all_backends(tmp_path: Pa
 
 
 def fail_after_the_check(texts: list[str]) -> list[dict[str, float]]:
-    if len(texts) > 2:
+    if len(texts) > NUM_TRIED_SAMPLES:
         raise ConnectionError("The service is down.")
     return [{"joy": 0.5, "anger": 0.5} for _ in texts]
 

@@ -4,9 +4,9 @@ Whoever prepares a run derives both once, with :func:`describe_site`, and stores
 client's directory. :func:`load_site_teacher` then gives every later caller the same teacher.
 """
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, lru_cache
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -123,14 +123,29 @@ def load_site_teacher(
     values = read_json_or_none(folder / SITE_FILE)
     if values is None:
         return teacher.at_site(**site)
+    samples = _StoredSamples(values, (folder, public_folder))
+    return teacher.at_site(numbering=tuple(values["numbering"]), samples=samples, **site)
 
-    @cache
-    def samples() -> SiteSamples:
+
+@dataclass
+class _StoredSamples:
+    """Reads a site's samples on first use, or to send them to a machine that lacks the files."""
+
+    values: Mapping[str, Any]
+    folders: tuple[Path, Path]
+
+    @cached_property
+    def _samples(self) -> SiteSamples:
+        values = self.values
         layout = values["format"] and RowFormat.model_validate(values["format"])
-        private, public = map(_read_originals, (folder, public_folder))
+        private, public = map(_read_originals, self.folders)
         return SiteSamples(layout, values["gapless"], private, public, values["categories"])
 
-    return teacher.at_site(numbering=tuple(values["numbering"]), samples=samples, **site)
+    def __call__(self) -> SiteSamples:
+        return self._samples
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"_samples": self._samples, **vars(self)}
 
 
 def _read_originals(folder: Path) -> Originals | None:
