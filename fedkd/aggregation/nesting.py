@@ -16,7 +16,7 @@ MIN_RANK = 0.93  # of how well they explain its anchors, among the samples that 
 MIN_EXPLAINED = 0.75  # the same, not as a rank, if no teacher has two of the finer classes
 MIN_MARGIN = 0.1  # from its median claim to the highest reverse claim
 CLEAR_EXPLAINED, CLEAR_MARGIN = 0.82, 0.33  # the same two, for its teacher's only coarse class
-MIN_MEMBER_CLAIM = 0.3  # on any further class, once it is known to be coarse
+MIN_MEMBER_CLAIM = 0.75  # of a coarse class's second highest, on a class that it includes
 # For `other`: how many of the classes that a teacher lacks it must claim, at how many of its
 # teachers, and their summed frequency as a multiple of its own.
 MIN_LACKING, MIN_TEACHERS, FREQUENCY_RATIOS = 0.7, 0.6, (0.5, 1.5)
@@ -40,8 +40,8 @@ def find_nesting(
         heads = np.flatnonzero(own & (is_resolved | is_rest))
         if not len(heads):
             continue
-        scores = claims.claims[heads] * (claims.claims[heads] > MIN_MEMBER_CLAIM)
-        scores *= ~claims.is_wider[heads]
+        scores = claims.claims[heads] * lacking * ~claims.is_wider[heads]
+        scores *= scores > MIN_MEMBER_CLAIM * np.sort(scores, axis=1)[:, [-2]]
         scores = np.where(is_rest[heads, None], TINY, scores) * lacking
         members = np.flatnonzero(scores.any(axis=0))
         row[members] = heads[scores[:, members].argmax(axis=0)]
