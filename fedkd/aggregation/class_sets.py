@@ -53,8 +53,8 @@ MAX_SKEW_IN_SUM = 0.3  # likewise, from a teacher's mean prediction to equal cla
 SKEWED_COVERAGE = 0.5  # of the classes that such a teacher lacks
 # Of a frequency to its limit, which is an estimate: from where the limit applies, and in full.
 TOLERANCES = (1.5, 1.75)
-MIN_ANSWERED = 1e-4  # a mean probability, well above that of the smoothing
 RELATIVE_FREQUENCIES = (1.2, 1.8)  # likewise to that of equal classes, near which it takes little
+MIN_ANSWERED = 1e-4  # a mean probability, well above that of the smoothing
 MIN_RELATIVE_COUNT = 0.2  # of a class's samples to the mean class's
 
 

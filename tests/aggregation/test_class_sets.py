@@ -165,3 +165,31 @@ def test_parent_speaks_for_the_classes_that_no_teacher_has():
 def test_what_the_probabilities_cannot_settle_is_named(prior, sets, expected):
     view = fit_ensemble(teachers(posterior(5, prior)[1], sets), UNCORRECTED)
     assert {n.code: n.details for n in check_class_sets(view, "abcde")} == expected
+
+
+@pytest.mark.filterwarnings("error")
+def test_any_teachers_merge_into_distributions():
+    for seed in range(300):
+        rng = np.random.default_rng(seed)
+        size, count, width = rng.choice([1, 3, 40]), rng.integers(1, 5), rng.integers(2, 8)
+        has_class = rng.random((count, width)) < 0.6
+        has_class[np.arange(count), rng.integers(width, size=count)] = True
+        logits = rng.choice([0, 2, 100]) * rng.normal(size=(size, count, width))
+        probs = softmax(np.where(has_class, logits, -np.inf), axis=2)
+        coverage = np.array([find_answered_classes(own) for own in probs.swapaxes(0, 1)], float)
+        nesting = np.where(rng.random((count, width)) < 0.3, rng.integers(width + 1), -1)
+        mask = rng.random((count, size)) < 0.8
+        mask[0] = mask[:, 0] = True  # Each sample has an answer, and each teacher gives one.
+        ensemble = ArrayEnsemble(
+            size,
+            width,
+            rng.uniform(1, 9, count),
+            coverage=coverage * (rng.uniform(0.1, 1, width) if seed % 5 == 0 else 1),
+            nesting=nesting if seed % 5 == 1 else None,
+            mask=mask if seed % 3 == 0 else None,
+            probs=probs,
+        )
+        earlier = AddedTeacher("parent", rng.dirichlet(np.ones(width), size), 3)
+        view = fit_ensemble(ensemble, AggregationConfig(), parent=None if seed % 4 else earlier)
+        np.testing.assert_allclose(mixture(view).sum(axis=1), 1, atol=1e-4, err_msg=str(seed))
+        list(check_class_sets(view, "abcdefgh"[:width]))
