@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from fedkd.columns.cells import Cells, Coded, to_cells
+from fedkd.columns.cells import ArrowCells, Cells, Coded, to_cells
 from fedkd.columns.people import MIN_COUNT
 from fedkd.data.schema.cells import SEPARATORS, parse_digits, split_amount, strip_limit
 from fedkd.data.schema.model import DataSchema
@@ -135,7 +135,7 @@ def _settle(evidence: Mapping[str, _Evidence]) -> dict[str, Notation]:
     return {name: notations[0] for name, notations in fitting.items() if notations}
 
 
-def _respell(cells: Any, notation: Notation, decimal: str) -> Coded:
+def _respell(cells: Any, notation: Notation, decimal: str) -> Cells:
     """Write the numbers of a ``notation`` with this ``decimal`` mark, and none for thousands."""
     own_decimal, group = notation
 
@@ -145,6 +145,11 @@ def _respell(cells: Any, notation: Notation, decimal: str) -> Coded:
             return match[0]
         return digits.replace(group, "").replace(own_decimal, decimal)
 
+    if isinstance(cells, ArrowCells) and cells.may_have_strings:
+        _, _, odd = cells.split_numbers(shortcuts=False, decimal=own_decimal, group=group)
+        plain = {c: c.replace(group, "").replace(own_decimal, decimal) for c in odd.values if c}
+        if all(_DIGITS.sub(rewrite, cell) == text for cell, text in plain.items()):
+            return cells.replace_marks(group, "").replace_marks(own_decimal, decimal)
     coded = to_cells(cells).coded
     values = (_DIGITS.sub(rewrite, c) if type(c) is str else c for c in coded.values)
     distinct = Coded.of(list(values))

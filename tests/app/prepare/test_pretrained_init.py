@@ -67,9 +67,9 @@ def test_simulated_clients_share_the_predictions_of_one_teacher(folder, monkeypa
     predict = client_module.predict_pretrained
     calls = []
 
-    def counted(*arguments):
+    def counted(*arguments, private):
         calls.append(arguments)
-        return predict(*arguments)
+        return predict(*arguments, private=private)
 
     monkeypatch.setattr(client_module, "predict_pretrained", counted)
     changes = [
