@@ -25,6 +25,7 @@ from fedkd.federation.protocol.job import Job
 from fedkd.federation.protocol.messages import ROUND, read_refusal
 from fedkd.federation.protocol.release import ARRAYS
 from fedkd.flower.job import JOIN
+from fedkd.models.teachers.base import NUM_TRIED_SAMPLES
 from tests.errors import assert_refused, raises
 from tests.flower.apps import ONE_SHOT, ROWS, SCHEMA, SITES, SYNTHETIC, App, accuracy, table
 from tests.protocol_version import other_protocol
@@ -233,7 +234,7 @@ def test_errors_in_the_data_or_its_loader_stay_on_the_node(app, caplog):
 @pytest.mark.slow
 def test_model_exception_text_stays_on_the_node(tmp_path):
     def predict(rows):
-        assert len(rows) < 100, "secret"
+        assert len(rows) <= NUM_TRIED_SAMPLES, "secret"
         return [{"no": 0.5, "yes": 0.5}] * len(rows)
 
     app = App(tmp_path, ONE_SHOT | {"clients.quorum": 2})

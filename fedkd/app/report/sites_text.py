@@ -139,7 +139,7 @@ def site_findings(sites: SiteSummary) -> tuple[str, ...]:
     names = [row.name for row in sites.rows if row.weight is None]
     if names:
         text = (
-            f"With too few training samples, the student that was tested at "
+            f"With too few training samples or coarse labels, the student that was tested at "
             f"{format_truncated(names)} is not personalized."
         )
         notices.append(Notice(text, code="not_personalized", sites=names))
