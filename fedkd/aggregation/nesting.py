@@ -81,7 +81,8 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
 def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:
     """Mark the classes that most of their teachers answer for the classes that they lack."""
     votes = np.zeros(is_lacking.shape[1])
-    can_vote = is_lacking.any(axis=1) & (claims.has_class.sum(axis=1) > 1)
+    # A single class that a teacher lacks has to go somewhere, so that shows nothing.
+    can_vote = (is_lacking.sum(axis=1) > 1) & (claims.has_class.sum(axis=1) > 1)
     for index in np.flatnonzero(can_vote).tolist():
         own, lacking = claims.has_class[index], is_lacking[index]
         probs = claims.read(index)[:, own]
@@ -93,5 +94,5 @@ def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:
         ratios = claims.means[lacking].sum() / (probs.mean(axis=0) + TINY)
         is_as_frequent = (FREQUENCY_RATIOS[0] < ratios) & (ratios < FREQUENCY_RATIOS[1])
         votes[own] += (is_claimed.mean(axis=1) >= MIN_LACKING) & is_as_frequent
-    voters = (claims.has_class & is_lacking.any(axis=1, keepdims=True)).sum(axis=0)
+    voters = claims.has_class[can_vote].sum(axis=0)
     return np.asarray((votes > 1) & (votes > MIN_TEACHERS * voters))

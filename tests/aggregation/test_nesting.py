@@ -156,6 +156,25 @@ def test_teachers_that_the_run_trains_are_resolved_too(tmp_path, kind):
     assert np.mean(result.student.predict(test[COLUMNS]) == test["label"]) > 0.9
 
 
+@pytest.mark.whole_run
+@pytest.mark.parametrize("steps", [3, 5])
+def test_class_in_the_middle_of_a_scale_is_no_other(tmp_path, steps):
+    rng = np.random.default_rng(0)
+    labels = rng.integers(steps, size=1200)
+    frame = pd.DataFrame({"x": 4 * labels + rng.normal(size=1200), "y": rng.normal(size=1200)})
+    frame["label"] = np.array(list("abcde"))[labels]
+    middle = "abcde"[steps // 2]
+    low, high = frame[:400], frame[400:800]
+    sites = [low[low["label"] <= middle], high[high["label"] >= middle]]
+    settings = {
+        "run.output_dir": str(tmp_path),
+        "run.baselines": False,
+        "algorithm.name": "one-shot",
+    }
+    result = fedkd.fit(sites, public=frame[800:][["x", "y"]], overrides=settings)
+    assert "nested_classes" not in {warning.code for warning in result.warnings}
+
+
 def test_run_refuses_an_unknown_class_in_a_list(tmp_path):
     with pytest.raises(ModelError, match="names 'a9'"):
         fit(tmp_path, {"any_a": ["a0", "a9"]})
