@@ -12,6 +12,7 @@ from functools import cached_property
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Float32Array, Float64Array, FloatArray
+from fedkd.aggregation.ensemble import has_secure_sum
 
 MIN_EVIDENCE = 1e-3  # so that no class is ruled out
 TINY = 1e-12
@@ -47,7 +48,7 @@ class Claims:
     @property
     def is_sum(self) -> bool:
         """Whether a secure sum hides which classes go together."""
-        return bool(((self.coverage > 0) & (self.coverage < 1)).any())
+        return has_secure_sum(self.coverage)
 
     @cached_property
     def has_class(self) -> BoolArray:

@@ -38,7 +38,13 @@ from fedkd.aggregation.chunks import (
     weighted_sum,
 )
 from fedkd.aggregation.class_claims import MIN_EVIDENCE, TINY, Claims, confirm_frequencies
-from fedkd.aggregation.ensemble import AddedTeacher, Consensus, Ensemble, list_groups
+from fedkd.aggregation.ensemble import (
+    AddedTeacher,
+    Consensus,
+    Ensemble,
+    has_secure_sum,
+    list_groups,
+)
 from fedkd.aggregation.nesting import find_nesting
 
 NUM_UPDATES = 20
@@ -90,20 +96,21 @@ def merge_class_sets[EnsembleT: Ensemble](
     count = predictions.num_teachers
     coverage = predictions.coverage.astype(np.float32)
     nesting = np.full(coverage.shape, -1) if predictions.nesting is None else predictions.nesting
-    is_kept = ((nesting >= 0) & ~_are_grouped(nesting)).any(axis=0)
+    known = np.zeros(predictions.num_classes, bool)
     if parent is not None:
         known = parent.classes & (find_answered_classes(parent.probs) | ~coverage.any(axis=0))
         coverage = np.vstack([coverage, known], dtype=np.float32)
         nesting = np.vstack([nesting, np.full(len(known), -1)])
-        is_kept |= known
+    is_declared = _are_grouped(nesting)
+    is_kept = known | ((nesting >= 0) & ~is_declared).any(axis=0)
     is_resolved = ~coverage.any(axis=0) & (nesting >= 0).any(axis=0)
     # What the teachers say about a class that none of them declares stays as it is.
     coverage[:, ~coverage.any(axis=0) & ~is_resolved] = 1
-    if (coverage == 1).all() and not _are_grouped(nesting).any():
+    if (coverage == 1).all() and not is_declared.any():
         return predictions
     weighted = replace(weighted, prior_factors=None)
     own = ((coverage > 0) | (nesting >= 0)).astype(np.float32)
-    claims = _compare(weighted, parent, own, coverage * ~_are_grouped(nesting))
+    claims = _compare(weighted, parent, own, coverage * ~is_declared)
     if claims.is_sum:  # A site covers the coarse class that it declares, but never answers it.
         is_resolved |= (claims.means < MIN_ANSWERED) & (coverage < 1).all(axis=0)
     elif finds_nesting:
@@ -185,7 +192,7 @@ def _fit_odds(
             mixture = total + probs * ((masses / (probs @ members.T).clip(TINY)) @ members)
         return _normalize(mixture / exposure.clip(TINY) + TINY * (start > 0))
 
-    if ((coverage > 0) & (coverage < 1)).any():
+    if has_secure_sum(coverage):
         # A sum hides which classes go together. Assuming that they are independent helps in one
         # update, but further ones would favor the classes of teachers that have many.
         masses = (((start @ row)[:, None] + start * (1 - row)).clip(TINY) for row in coverage)

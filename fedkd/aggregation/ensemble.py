@@ -44,6 +44,11 @@ def correct_bias(
     return bias if bias is None or prior_factors is None else smooth_probs(bias, prior_factors)
 
 
+def has_secure_sum(coverage: FloatArray) -> bool:
+    """Return whether a teacher has only a fraction of some class, as a secure sum does."""
+    return bool(((coverage > 0) & (coverage < 1)).any())
+
+
 def list_groups(nesting: Int64Array) -> BoolArray:
     """Mark the classes of each output that has several, given one teacher's :mod:`.nesting`.
 

@@ -65,12 +65,13 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
         anchors = find_anchors(claims.shares[order, index, None], power=8)[:, 0]
         rank = anchors @ rejected.cumsum() / (rejected.sum() + TINY)
         is_split = (has_class[:, inside].sum(axis=1) > 1) & has_class[:, ~inside].any(axis=1)
-        is_covered = anchors @ explained[order] > MIN_EXPLAINED
+        level = anchors @ explained[order]
+        is_covered = level > MIN_EXPLAINED
         is_covered &= (rivals[index] @ rivals)[inside].all()
         is_coarse[index] = (
             margin > MIN_MARGIN and rank > MIN_RANK and (is_split.any() or is_covered)
         )
-        is_clear[index] = margin > CLEAR_MARGIN and anchors @ explained[order] > CLEAR_EXPLAINED
+        is_clear[index] = margin > CLEAR_MARGIN and level > CLEAR_EXPLAINED
     # One match may be chance, since foreign samples must go somewhere.
     is_connected = (has_class & (has_class.sum(axis=0) > 1)).any(axis=1)
     has_several = (has_class & is_coarse).sum(axis=1) > 1

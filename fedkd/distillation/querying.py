@@ -141,9 +141,10 @@ def query_teachers(
         key: normalize_mass(mass)[0].astype(np.float32) for key, (mass, _) in matched.items()
     }
     warn_all(_check_answered(aligned))
-    has_class = np.array(list(map(find_answered_classes, aligned.values())), np.float64)
     if has_counts:
         has_class = np.array([matrix.any(axis=0) for _, matrix in matched.values()], np.float64)
+    else:
+        has_class = np.array(list(map(find_answered_classes, aligned.values())), np.float64)
     coverage = None if has_class.all() and nesting is None else has_class
     # The others have the order that the user gave or guessed.
     named = [key for key, (names, _) in unmapped.items() if names and not are_placeholders(names)]

@@ -23,8 +23,8 @@ from fedkd.models.tabular.user_rows import Layout
 from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.teachers.label_maps import check_cycles
 from fedkd.models.teachers.originals import Originals
-from fedkd.models.teachers.site import BroughtSite, describe_site, input_names, known_spellings
-from fedkd.models.teachers.user_tables import UserTable, read_tables
+from fedkd.models.teachers.site import BroughtSite, describe_site, known_spellings
+from fedkd.models.teachers.user_tables import match_source
 
 
 def bind_sites(
@@ -148,13 +148,7 @@ class _Tables:
         """Return the columns of a source, and the rows of each of its splits."""
         key = source.spec, frozenset(categories)
         if key not in self._read:
-            data = self.scenario.data
-            tables: list[UserTable] = [*read_tables(source, data.delimiter, categories).values()]
-            names = input_names(like, data)
-            layout = tables[0].layout([*names, data.label_column]) if tables else {}
-            layout = {name: own for name, own in layout.items() if name != data.label_column}
-            rows = [table.match(like, names, data.label_column) for table in tables]
-            self._read[key] = layout, rows
+            self._read[key] = match_source(source, like, self.scenario.data, categories)
         return self._read[key]
 
     def _in_stated_order(self, layout: Layout) -> Layout:

@@ -14,11 +14,9 @@ import pandas as pd
 
 from fedkd._utils.file_hashes import modification_stamp
 from fedkd._utils.files import read_json_or_none, write_json
-from fedkd.data.config import ReaderConfig
 from fedkd.data.schema.categories import category_name
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
-from fedkd.data.types.text import TextPairs
 from fedkd.models.tabular.user_rows import Layout, RowFormat
 from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.teachers.fitted_categories import known_categories
@@ -95,15 +93,6 @@ def describe_site(
     arrays = rows.with_special_numbers(words=True).arrays() if len(train) else {}
     gapless = [name for name, cells in arrays.items() if not (pd.isna(cells) | (cells == "")).any()]
     return SiteSamples(RowFormat.fit(rows, plain), gapless, private, public, sorted(categories))
-
-
-def input_names(inputs: Inputs, data: ReaderConfig) -> Sequence[str]:
-    """Return the columns that a ``[data]`` table reads these samples from."""
-    if isinstance(inputs, TableRows):
-        return inputs.columns
-    return data.input_columns or (
-        TextPairs.columns if inputs.name == "pair" else [data.text_column]
-    )
 
 
 def known_spellings(teachers: Iterable[PretrainedTeacher]) -> set[str]:

@@ -1,6 +1,6 @@
 """Read a source's table as its user has it, and find the parsed samples among its rows."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, cast, get_args
@@ -13,6 +13,7 @@ from fedkd.columns.cells import Coded
 from fedkd.columns.dataframes import INDEX_COLUMNS
 from fedkd.columns.names import name_columns
 from fedkd.columns.people import MIN_COUNT
+from fedkd.data.config import ReaderConfig
 from fedkd.data.readers.files import read_files
 from fedkd.data.readers.sources import ResolvedSource
 from fedkd.data.readers.tables import NPZ_SUFFIX, AllColumns
@@ -237,10 +238,30 @@ def merge_layouts(layouts: Sequence[Layout], ignored: Collection[str]) -> Layout
     return {name: column for name, column in merged.items() if name not in ignored}
 
 
-def read_tables(
-    source: ResolvedSource, delimiter: str | None, categories: Collection[str]
-) -> Mapping[str, UserTable]:
-    """Return the splits of a source that are tables, the training split first."""
+def match_source(
+    source: ResolvedSource, like: Inputs, data: ReaderConfig, categories: Collection[str]
+) -> tuple[Layout, list[Originals | None]]:
+    """Return a source's columns without the label, and the rows of each split that is a table.
+
+    Args:
+        source: The source. Its training split comes first, and gives the columns.
+        like: Parsed samples, of which at least one is from this source.
+        data: The ``[data]`` table that reads them.
+        categories: As in :meth:`UserTable.read`.
+    """
     splits = sorted(source.files, key=lambda split: split != "train")
-    tables = {split: UserTable.read(source, split, delimiter, categories) for split in splits}
-    return {split: table for split, table in tables.items() if table is not None}
+    read = (UserTable.read(source, split, data.delimiter, categories) for split in splits)
+    tables = [table for table in read if table is not None]
+    names = _input_names(like, data)
+    layout = tables[0].layout([*names, data.label_column]) if tables else {}
+    layout = {name: column for name, column in layout.items() if name != data.label_column}
+    return layout, [table.match(like, names, data.label_column) for table in tables]
+
+
+def _input_names(inputs: Inputs, data: ReaderConfig) -> Sequence[str]:
+    """Return the columns that a ``[data]`` table reads these samples from."""
+    if isinstance(inputs, TableRows):
+        return inputs.columns
+    return data.input_columns or (
+        TextPairs.columns if inputs.name == "pair" else [data.text_column]
+    )

@@ -15,8 +15,8 @@ from fedkd.federation.protocol.job import PublicData
 from fedkd.models import parse_teacher
 from fedkd.models.teachers.base import PretrainedTeacher
 from fedkd.models.teachers.originals import Originals
-from fedkd.models.teachers.site import BroughtSite, describe_site, input_names, known_spellings
-from fedkd.models.teachers.user_tables import read_tables
+from fedkd.models.teachers.site import BroughtSite, describe_site, known_spellings
+from fedkd.models.teachers.user_tables import match_source
 
 
 def check_brought_teacher(
@@ -50,11 +50,7 @@ def check_brought_teacher(
     files = {split: (Path(path),) for split, path in paths.items() if path and len(labeled)}
     source = ResolvedSource(settings.name, settings.name, files)
     categories = known_spellings([teacher])
-    tables = list(read_tables(source, data.delimiter, categories).values())
-    names = input_names(transfer, data)
-    layout = tables[0].layout([*names, data.label_column]) if tables else {}
-    layout = {name: column for name, column in layout.items() if name != data.label_column}
-    own = [table.match(labeled.inputs, names, data.label_column) for table in tables]
+    layout, own = match_source(source, labeled.inputs, data, categories)
     real = None if config.sampling else transfer[: len(transfer) - public.num_augmented]
     originals = None if real is None else Originals.of_keys(real, _verified(public.originals, real))
     site = BroughtSite(
