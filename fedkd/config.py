@@ -45,7 +45,10 @@ def changed_settings(settings: Mapping[str, Any], kind: type[BaseModel]) -> dict
 class BaseConfig(BaseModel):
     """Immutable configuration that rejects unknown keys."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True, populate_by_name=True, strict=False)
+    # Most commands use few of the subclasses, so each builds its validator when it is first needed.
+    model_config = ConfigDict(
+        extra="forbid", frozen=True, populate_by_name=True, strict=False, defer_build=True
+    )
     unknown_key_hint: ClassVar[str] = ""  # begins the hint for a key that resembles no valid one
 
     @classmethod
@@ -71,6 +74,8 @@ class BaseConfig(BaseModel):
 
 class OverrideConfig(BaseModel):
     """Settings that override the shared ones for specific clients."""
+
+    model_config = ConfigDict(defer_build=True)
 
     clients: ClientKeys = Field(min_length=1, description="Affected clients, by name or index.")
 
@@ -145,4 +150,4 @@ def client_key_path(
 class ExtensibleConfig(BaseModel):
     """A table that names a method, mechanism or model, whose class validates the other keys."""
 
-    model_config = ConfigDict(extra="allow", frozen=True)
+    model_config = ConfigDict(extra="allow", frozen=True, defer_build=True)

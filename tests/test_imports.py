@@ -12,7 +12,10 @@ import pandas as pd
 import pytest
 
 import fedkd
+from fedkd import TrainedClassifier
 from fedkd._utils.garbage_collection import ALLOCATIONS_PER_SCAN, rare_collections
+from fedkd.models.personalization.blend import Blend
+from fedkd.models.personalization.classifier import PersonalizedClassifier
 from tests.topics.fake_topic_run import write_topic_run
 
 LARGE = {"torch", "flwr", "transformers", "sklearn", "matplotlib", "numba", "ot", "dp_accounting"}
@@ -68,6 +71,30 @@ def test_report_and_load_student_import_only_what_they_use(tmp_path, monkeypatch
     loaded = modules_loaded(tmp_path, "import fedkd; fedkd.load_student(sys.argv[1])", folder)
     assert LARGE & loaded == {"torch"}
     assert not loaded & {"clients", "server", "fedkd.algorithms", "fedkd.app.engines"}
+
+
+@pytest.mark.parametrize("kind", ["plain", "personalized"])
+def test_a_bag_of_words_predicts_without_torch_or_pandas(tmp_path, kind):
+    texts, labels = ["great film", "awful film"] * 20, ["good", "bad"] * 20
+    student = fedkd.distill([np.tile(np.eye(2), (20, 1))], texts, class_names=labels[:2])
+    if kind == "personalized":
+        model = PersonalizedClassifier(student.model, student.model, Blend((0.0, 1.0), weight=0.5))
+        student = TrainedClassifier(model, student.class_names)
+    student.save(tmp_path / "student")
+    code = """
+import fedkd, pickle
+student = pickle.loads(pickle.dumps(fedkd.load_student("student")))
+assert student.with_rule("abstain", threshold=1.0).predict(["film"]).tolist() == [None]
+pathlib.Path("probs.json").write_text(json.dumps(student.predict_proba(sys.argv[1:]).tolist()))
+"""
+    unused = LARGE | {"pandas", "pyarrow"}
+    assert not unused & modules_loaded(tmp_path, code, "great", "awful film")
+    probs = json.loads((tmp_path / "probs.json").read_text())
+    np.testing.assert_array_equal(probs, student.predict_proba(["great", "awful film"]))
+    assert not unused & modules_loaded(tmp_path, COMMAND, "predict", "student", "great film")
+    (tmp_path / "new.csv").write_text("id,text\n1,great film\n2,awful\n")
+    loaded = modules_loaded(tmp_path, COMMAND, "predict", "student", "new.csv")
+    assert unused & loaded == {"pyarrow"}
 
 
 @pytest.mark.slow

@@ -7,10 +7,9 @@ import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import numpy as np
-import pandas as pd
 
 from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd._utils.host_process import own_process
@@ -22,14 +21,12 @@ from fedkd.calibration.decisions import RULE_FILE, DecisionRule, RuleName, as_pr
 from fedkd.calibration.scaling import CALIBRATION_FILE
 from fedkd.columns.alignment import align_cost, find_labels
 from fedkd.data.bins import BINS_FILE, Bins
-from fedkd.data.class_table import ClassTable
 from fedkd.data.coverage.findings import Summary
 from fedkd.data.labels import LabelSpec, pos_label_index
 from fedkd.data.types.base import Inputs, single_sample_error
 from fedkd.data.types.dataset_items import read_dataset
 from fedkd.data.types.python_samples import select_samples
 from fedkd.data.types.spec import InputSpec
-from fedkd.distillation.inputs import match_labels, read_inputs, read_labels
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice
 from fedkd.metrics.scores import expected_values
 from fedkd.models import Classifier
@@ -41,10 +38,7 @@ from fedkd.models.coverage import (
     load_reference,
     save_reference,
 )
-from fedkd.models.determinism import single_thread
-from fedkd.models.hardware import unwrap
 from fedkd.models.model_directory import is_private_model, staged_model
-from fedkd.models.modules.adapter import ModuleClassifier
 from fedkd.models.personalization.classifier import (
     PersonalizedClassifier,
 )
@@ -56,9 +50,13 @@ from fedkd.models.serialization import (
     SETTINGS_FILE,
     save_calibration,
 )
-from fedkd.models.standalone import make_standalone
-from fedkd.models.subclass_head import class_module
-from fedkd.models.training.trainer import predict_proba
+from fedkd.models.training.prediction import needs_torch, predict_proba
+from fedkd.models.wrappers import classifier_option, unwrap
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+# ruff: noqa: PLC0415  # A student imports PyTorch, pandas and scikit-learn only if it needs them.
 
 _INSPECTION_MODULES = ("sklearn.inspection.", "shap.")
 _RECORD_FILES = (
@@ -170,6 +168,8 @@ class TrainedClassifier:
 
     def _write(self, folder: Path) -> None:
         """Write all that :meth:`save` saves to an empty directory."""
+        from fedkd.models.standalone import make_standalone
+
         self._save_parts(folder)
         for name, content in self.records.items():
             (folder / name).write_bytes(content)
@@ -285,6 +285,9 @@ class TrainedClassifier:
 
     def _predict_labeled(self, inputs: Any, y: Any) -> tuple[Float64Array, Int64Array, BoolArray]:
         """Return the probabilities, each label's class or else -1, and which rows have a label."""
+        from fedkd.data.class_table import ClassTable
+        from fedkd.distillation.inputs import match_labels, read_labels
+
         inputs = read_dataset(inputs, "inputs", allow_random=True)
         table = ClassTable.of(self.class_names, self.labels)
         y = match_labels(read_labels(y), inputs, self.labels.column, table)
@@ -334,11 +337,17 @@ class TrainedClassifier:
         """
         self._check_batch(inputs)
         if self._takes_raw_inputs:
+            from fedkd.distillation.inputs import read_inputs
+
             inputs = read_inputs(inputs, self.spec.columns, "inputs")
         else:
             inputs = self.spec.read(inputs, "inputs")
             if not _is_inspecting():
                 warn_all(self.check_coverage({"inputs": inputs}))
+        if not needs_torch(self.model):  # A sparse product only ever has one thread.
+            return predict_proba(self.model, inputs)
+        from fedkd.models.determinism import single_thread
+
         with single_thread():
             return predict_proba(self.model, inputs)
 
@@ -408,8 +417,11 @@ class TrainedClassifier:
         After LELP, it is followed by a layer that merges the subclasses. A personalized blend wraps
         your modules as ``student`` and ``own``.
         """
+        from fedkd.models.modules.adapter import ModuleClassifier
+        from fedkd.models.single_module import as_module, class_module
+
         if isinstance(self.model, PersonalizedClassifier):
-            if (module := self.model.as_module()) is None:
+            if (module := as_module(self.model)) is None:
                 raise AttributeError("This blend is not one PyTorch module. Use `predict_proba`.")
             return module
         if not isinstance(unwrap(self.model), ModuleClassifier):
@@ -433,7 +445,7 @@ class TrainedClassifier:
         Raises:
             TypeError: If the student is not a ``LogisticRegression``.
         """
-        from fedkd.models.tabular import inspection  # noqa: PLC0415  # imports scikit-learn
+        from fedkd.models.tabular import inspection
 
         student = self._require_estimator("coef_", "LogisticRegression")
         labels = self.labels.decode(self.class_names).tolist()
@@ -448,7 +460,7 @@ class TrainedClassifier:
         Raises:
             TypeError: If the student is not a ``DecisionTreeClassifier``.
         """
-        from fedkd.models.tabular import inspection  # noqa: PLC0415  # imports scikit-learn
+        from fedkd.models.tabular import inspection
 
         student = self._require_estimator("tree_", "DecisionTreeClassifier")
         return inspection.format_tree(student, self.class_names, max_depth)
@@ -463,6 +475,8 @@ class TrainedClassifier:
         Raises:
             ValueError: If an input column is missing.
         """
+        import pandas as pd
+
         columns = self.feature_names_in_.tolist()
         if not isinstance(background, pd.DataFrame):
             background = pd.DataFrame(background, columns=columns)
@@ -490,7 +504,7 @@ class TrainedClassifier:
         return True
 
     def __sklearn_tags__(self) -> Any:
-        from sklearn import utils  # noqa: PLC0415  # slow import
+        from sklearn import utils
 
         is_table = self.spec.input_type == "table" and not self._takes_raw_inputs
         return utils.Tags(
@@ -508,7 +522,7 @@ class TrainedClassifier:
     @property
     def _takes_raw_inputs(self) -> bool:
         """Whether the model is a user's module, which does its own preprocessing."""
-        return type(unwrap(self.model)) is ModuleClassifier  # A subclass reads typed inputs.
+        return bool(classifier_option(self.model, "takes_raw_inputs"))
 
     def _check_batch(self, inputs: Any) -> None:
         """Refuse one sample whose shape would be that of a batch for another student."""

@@ -30,6 +30,7 @@ from fedkd.models.personalization.classifier import BLEND_FILE, PersonalizedClas
 from fedkd.models.personalization.own_model import OwnModel, blend_with_own_model
 from fedkd.models.personalization.temperature import fit_temperature
 from fedkd.models.serialization import README_FILE, update_readme
+from fedkd.models.single_module import as_transformer
 from fedkd.models.spec import ModelSpec
 from fedkd.models.standalone import copy_local_checkpoints, make_standalone
 from fedkd.models.training.trainer import as_inputs, predict_proba
@@ -189,7 +190,7 @@ def fit_personalized(
         blend = _add_temperature(blend, unscaled, held_out)
     blended = PersonalizedClassifier(student.model, own, blend)
     values = {part.name: getattr(student, part.name) for part in fields(TrainedClassifier)}
-    values["model"] = model or blended.as_transformer() or blended
+    values["model"] = model or as_transformer(blended) or blended
     values["is_private"] = True
     return PersonalizedStudent(**values, blend=blend, is_distilled=model is not None), selected
 

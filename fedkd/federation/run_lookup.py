@@ -8,15 +8,18 @@ place, since the other one may have a weaker privacy guarantee.
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedkd._utils.file_access import is_foreign, suggest_path
 from fedkd._utils.files import display_path, read_json_or_none, write_json, write_text
 from fedkd._utils.locks import file_lock
 from fedkd.errors import DataError
-from fedkd.federation.ancestors import lineage_guarantee, read_ancestors, read_lineage
-from fedkd.federation.privacy.guarantee import Guarantee, weakest_guarantee
 from fedkd.federation.run_directory import RunDirectory, lock_file
+
+if TYPE_CHECKING:
+    from fedkd.federation.privacy.guarantee import Guarantee
+
+# ruff: noqa: PLC0415  # Guarantees import every release, which loading a student does not need.
 
 LAST_RUN_FILE = "last-run.json"
 REPORT_FILE = "report.html"
@@ -153,6 +156,8 @@ def _finished_runs(folder: Path) -> list[list[RunDirectory]]:
 
 def _choice_error(folder: Path, problem: str) -> DataError:
     """Return an error that lists a scenario's finished runs, so that the user can choose one."""
+    from fedkd.federation.privacy.guarantee import weakest_guarantee
+
     lines = []
     for seeds in _finished_runs(folder):
         guarantee = weakest_guarantee(map(seed_guarantee, seeds))
@@ -174,11 +179,15 @@ def _choice_error(folder: Path, problem: str) -> DataError:
 
 def seed_guarantee(folder: RunDirectory) -> Guarantee:
     """Return the DP guarantee that holds for every client of a seed, with that of its ancestors."""
+    from fedkd.federation.ancestors import lineage_guarantee, read_lineage
+
     return lineage_guarantee(read_lineage(folder))
 
 
 def has_seeded_noise(folder: RunDirectory) -> bool:
     """Return whether a seed or an ancestor states an ε for noise that follows from a seed."""
+    from fedkd.federation.ancestors import read_ancestors
+
     if any(ancestor.has_seeded_noise for ancestor in read_ancestors(folder)):
         return True
     return not folder.has_secret_noise and any(

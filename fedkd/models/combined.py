@@ -28,9 +28,14 @@ from fedkd.models.featurized import VectorInputs
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.readability import readable_fractions
 from fedkd.models.hf.sentence_encoder import SentenceEncoder
-from fedkd.models.serialization import HEAD_DIR, README_FILE, read_metadata, save_classifier
+from fedkd.models.serialization import (
+    COMBINED_KIND,
+    HEAD_DIR,
+    README_FILE,
+    read_metadata,
+    save_classifier,
+)
 
-KIND = "combined"
 HEAD_WEIGHT = 0.5
 # Between these fractions of readable tokens, the head's weight rises from 0. In a foreign language,
 # the head sees only a few of the characters that the bag of words has too. At full weight, counting
@@ -106,7 +111,7 @@ class CombinedClassifier:
         self.words.save(folder, class_names)
         # A client compares these values with its own, before it evaluates the student.
         values = {**read_metadata(folder).values, "fingerprint": self.encoder.info.fingerprint}
-        save_classifier(self, folder, class_names, KIND, None, **values)
+        save_classifier(self, folder, class_names, COMBINED_KIND, None, **values)
 
     @classmethod
     def load(cls, folder: Path, cache_dir: Path | None = None) -> CombinedClassifier:

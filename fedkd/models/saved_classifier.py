@@ -2,7 +2,7 @@
 
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.host_process import own_process
 from fedkd._utils.model_records import corrupt_model_error
@@ -10,15 +10,23 @@ from fedkd._utils.shared_weights import check_shared_weights
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import MODELS, is_pretrained
 from fedkd.models.base import Classifier, EstimatorModel, ModelConfig, TrainableModel
-from fedkd.models.combined import KIND as COMBINED
-from fedkd.models.combined import CombinedClassifier
-from fedkd.models.determinism import fork_rng
-from fedkd.models.hardware import unwrap
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.model_directory import check_weights
 from fedkd.models.personalization.classifier import KIND, PersonalizedClassifier
-from fedkd.models.serialization import CONFIG_FILE, METADATA_FILE, checkpoint_dir, read_metadata
+from fedkd.models.serialization import (
+    COMBINED_KIND,
+    CONFIG_FILE,
+    METADATA_FILE,
+    checkpoint_dir,
+    read_metadata,
+)
 from fedkd.models.subclass_head import LAYOUT_FILE, MarginalizedClassifier, read_layout
+from fedkd.models.wrappers import unwrap
 
+if TYPE_CHECKING:
+    from fedkd.models.combined import CombinedClassifier
+
+type _ModelClass = type[TrainableModel | EstimatorModel | CombinedClassifier]
 _DAMAGE_ERRORS = (LookupError, TypeError, ValueError, RuntimeError, ArithmeticError, AttributeError)
 
 
@@ -34,8 +42,7 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
         ModelError: If a file is missing or corrupt, or the model type is unknown.
     """
     try:
-        with fork_rng(0):  # building the layers must not advance the caller's random state
-            classifier = _load_parts(folder, cache_dir)
+        classifier = _load_parts(folder, cache_dir)
     except FedkdError:
         raise
     except _DAMAGE_ERRORS as error:
@@ -47,11 +54,10 @@ def load_classifier(folder: Path, cache_dir: Path | None = None) -> Classifier:
 def _load_parts(folder: Path, cache_dir: Path | None) -> Classifier:
     if read_metadata(folder).kind == KIND:
         return PersonalizedClassifier.load(folder, partial(load_classifier, cache_dir=cache_dir))
-    is_combined = read_metadata(folder).kind == COMBINED
-    kind = CombinedClassifier if is_combined else _model_class(folder)
+    kind = _model_class(folder)
     check_shared_weights(folder)
     subclasses = read_layout(folder)
-    classifier = kind.load(folder, cache_dir)
+    classifier = _load_network(kind, folder, cache_dir)
     if subclasses is None:
         return classifier
     names, layout = subclasses
@@ -59,6 +65,16 @@ def _load_parts(folder: Path, cache_dir: Path | None) -> Classifier:
     if not is_positive or layout.num_outputs(len(names)) != classifier.num_classes:
         raise corrupt_model_error(LAYOUT_FILE, folder, "it does not match the model's outputs")
     return MarginalizedClassifier(len(names), classifier, layout)
+
+
+def _load_network(kind: _ModelClass, folder: Path, cache_dir: Path | None) -> Classifier:
+    """Load a model without advancing the caller's random state, as building its layers would."""
+    if kind is BagOfWords:  # It sees to that itself, so that a linear one needs no PyTorch.
+        return kind.load(folder, cache_dir)
+    from fedkd.models.determinism import fork_rng  # noqa: PLC0415  # slow import
+
+    with fork_rng(0):
+        return kind.load(folder, cache_dir)
 
 
 def load_for_training(
@@ -71,6 +87,8 @@ def load_for_training(
     Raises:
         ModelError: If it cannot be loaded, or lacks the adapters that ``settings`` describe.
     """
+    from fedkd.models.combined import CombinedClassifier  # noqa: PLC0415  # slow import
+
     classifier = settings.load_adapter(folder) or settings.adopt(load_classifier(folder, cache_dir))
     return classifier.words if isinstance(classifier, CombinedClassifier) else classifier
 
@@ -101,8 +119,12 @@ def find_tokenizer(classifier: Classifier) -> tuple[Any, int] | None:
     return (owner.tokenizer, owner.max_tokens) if hasattr(owner, "tokenizer") else None
 
 
-def _model_class(folder: Path) -> type[TrainableModel | EstimatorModel]:
+def _model_class(folder: Path) -> _ModelClass:
     name = read_metadata(folder).kind
+    if name == COMBINED_KIND:
+        from fedkd.models.combined import CombinedClassifier  # noqa: PLC0415  # slow import
+
+        return CombinedClassifier
     kind = MODELS.find(name)
     if kind is None or not issubclass(kind, TrainableModel | EstimatorModel):
         kinds = (other for other in MODELS.names() if not is_pretrained(other))

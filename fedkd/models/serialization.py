@@ -2,7 +2,8 @@
 
 import re
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.metadata import version
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
 
+from fedkd._utils.arrays import AnyArray
 from fedkd._utils.files import CHECKSUM_FILE, read_json_or_none, write_json, write_text
 from fedkd._utils.format_version import FORMAT_VERSION, VERSION_KEY, check_version
 from fedkd._utils.model_records import corrupt_model_error, read_record
@@ -29,6 +31,7 @@ WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.json"
 CHECKPOINT_DIR = "backbone"  # for a Transformers checkpoint that is not the whole classifier
 ADAPTER_DIR = "adapter"  # for LoRA adapters, which the checkpoint also has in merged form
+COMBINED_KIND = "combined"  # the model type of a bag of words with an encoder
 HEAD_DIR = "encoder_head"  # for the head that a combined student has beside its bag of words
 COPY_DIR = "pretrained_copy"  # for a frozen backbone or topic encoder from a local directory
 ESTIMATOR_FILE = "estimator.skops"
@@ -320,19 +323,26 @@ def write_weights(
 
 def read_weights_header(folder: Path) -> dict[str, str]:
     """Return the ``header`` of ``model.safetensors``, or raise :class:`ModelError`."""
-    try:
-        with safe_open(folder / WEIGHTS_FILE, "pt") as file:
-            return dict(file.metadata() or {})
-    except (OSError, SafetensorError) as error:
-        raise corrupt_model_error("weights", folder / WEIGHTS_FILE, str(error)) from error
+    with _open_weights(folder, "numpy") as file:
+        return dict(file.metadata() or {})
 
 
 def read_weights(folder: Path) -> dict[str, Tensor]:
     """Read ``model.safetensors``, or raise :class:`ModelError`."""
-    from safetensors.torch import load_file  # noqa: PLC0415
+    with _open_weights(folder, "pt") as file:
+        return {name: file.get_tensor(name) for name in file.offset_keys()}
 
-    file = folder / WEIGHTS_FILE
+
+def read_weight_arrays(folder: Path) -> dict[str, AnyArray]:
+    """Like :func:`read_weights`, without PyTorch."""
+    with _open_weights(folder, "numpy") as file:
+        return {name: file.get_tensor(name) for name in file.offset_keys()}
+
+
+@contextmanager
+def _open_weights(folder: Path, framework: str) -> Iterator[Any]:
     try:
-        return dict(load_file(file))
+        with safe_open(folder / WEIGHTS_FILE, framework) as file:
+            yield file
     except (OSError, SafetensorError) as error:
-        raise corrupt_model_error("weights", file, str(error)) from error
+        raise corrupt_model_error("weights", folder / WEIGHTS_FILE, str(error)) from error

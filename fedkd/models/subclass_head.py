@@ -3,10 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
-
-import torch
-from torch import Tensor
+from typing import TYPE_CHECKING, Any
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.files import write_json
@@ -14,27 +11,12 @@ from fedkd._utils.model_records import read_record
 from fedkd.models.base import Classifier
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.serialization import CARD, update_readme, write_classifier_readme
+from fedkd.models.upgrade import pickled_classes
+
+if TYPE_CHECKING:
+    from torch import Tensor, nn
 
 LAYOUT_FILE = "subclasses.json"
-
-
-class ClassLogits(torch.nn.Module):
-    """A layer that merges the outputs for pseudo-subclasses."""
-
-    def __init__(self, layout: OutputLayout) -> None:
-        super().__init__()
-        self.layout = layout
-
-    def forward(self, outputs: Any) -> Tensor:
-        """Return logits, shape (batch_size, num_classes)."""
-        return self.layout.class_logits(getattr(outputs, "logits", outputs))
-
-
-def class_module(classifier: Classifier) -> torch.nn.Module:
-    """Return a classifier's module, followed by :class:`ClassLogits` if it has subclasses."""
-    if isinstance(classifier, MarginalizedClassifier):
-        return torch.nn.Sequential(classifier.module, ClassLogits(classifier.layout)).eval()
-    return classifier.module
 
 
 @dataclass(frozen=True)
@@ -46,7 +28,7 @@ class MarginalizedClassifier:
     layout: OutputLayout
 
     @property
-    def module(self) -> torch.nn.Module:
+    def module(self) -> nn.Module:
         """The PyTorch module of the wrapped classifier."""
         return self.inner.module
 
@@ -103,3 +85,7 @@ def _parse_layout(content: dict[str, Any]) -> tuple[tuple[str, ...], OutputLayou
         int(content["num_heads"]), int(content["num_subclasses"]), float(content["temperature"])
     )
     return tuple(str(name) for name in content["labels"]), layout
+
+
+if not TYPE_CHECKING:
+    __getattr__ = pickled_classes("fedkd.models.single_module", "ClassLogits")

@@ -14,6 +14,7 @@ from fedkd.errors import ModelError
 from fedkd.models import saved_classifier
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.tfidf import TfIdf
+from fedkd.models.featurized import Subset
 from fedkd.models.serialization import METADATA_FILE, read_weights, write_weights
 from fedkd.models.training import trainer
 from tests.errors import raises
@@ -55,6 +56,19 @@ def test_bow_sparse_logits_match_dense_computation(hidden: int, features: int):
         logits = np.maximum(logits, 0) @ state["out.weight"].T + state["out.bias"]
     actual = built.logits(inputs, np.arange(len(inputs))).detach().numpy()
     np.testing.assert_allclose(actual, logits, atol=1e-4)
+    subset = Subset(Subset(inputs, np.arange(1, 80)), np.array([7, 0, 3]))
+    predicted = trainer.predict_logits(built, subset, batch_size=2)
+    np.testing.assert_allclose(predicted, logits[[8, 1, 4]], atol=1e-4)
+
+
+def test_a_loaded_linear_model_predicts_with_the_weights_of_its_module(tmp_path: Path):
+    make(BagOfWords(), TEXTS).save(tmp_path, LABELS)
+    loaded = saved_classifier.load_classifier(tmp_path)
+    assert not trainer.predict_logits(loaded, TEXTS).any()
+    with torch.inference_mode(), torch.device("meta"):
+        module = loaded.module
+    module.bias.add_(2)
+    assert (trainer.predict_logits(loaded, TEXTS) == 2).all()
 
 
 @pytest.mark.parametrize(
@@ -67,12 +81,13 @@ def test_bow_sparse_logits_match_dense_computation(hidden: int, features: int):
         ("unexpected", lambda _: torch.ones(1)),
     ],
 )
+@pytest.mark.parametrize("hidden", [0, 8])
 def test_load_bow_rejects_mismatched_tensors(
-    name: str, corrupt: Callable[[torch.Tensor | None], torch.Tensor], tmp_path: Path
+    hidden: int, name: str, corrupt: Callable[[torch.Tensor], torch.Tensor], tmp_path: Path
 ):
-    make(BagOfWords(hidden_size=8), TEXTS).save(tmp_path, LABELS)
+    make(BagOfWords(hidden_size=hidden), TEXTS).save(tmp_path, LABELS)
     tensors = read_weights(tmp_path)
-    write_weights(tmp_path, tensors | {name: corrupt(tensors.get(name))})
+    write_weights(tmp_path, tensors | {name: corrupt(tensors.get(name, torch.ones(2)))})
     with raises(ModelError, key="weights", mentions=() if name == "features.idf" else name):
         saved_classifier.load_classifier(tmp_path)
 

@@ -25,6 +25,7 @@ from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.safe_load import load_untrusted_weights, pack_weights
 from fedkd.models.saved_classifier import load_classifier
+from fedkd.models.single_module import as_transformer
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training.trainer import predict_proba
 from tests.errors import raises
@@ -288,7 +289,7 @@ def test_blend_is_a_checkpoint_only_if_it_is_one_network(family, weight, is_one_
     own = random_student(tmp_path / "own", "distilbert") if weight else None
     blend = Blend((1.0, 0.0, -1.0), weight)
     model = PersonalizedClassifier(random_student(tmp_path, family), own, blend)
-    folder = save(model.as_transformer() or model, tmp_path / "local")
+    folder = save(as_transformer(model) or model, tmp_path / "local")
     if is_one_network:
         assert_served(folder, predict_proba(model, PROBES))
     else:

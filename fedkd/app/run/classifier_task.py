@@ -1,14 +1,8 @@
 """Entry points of the classification task, used by the CLI and the experiment runner."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import numpy as np
-from rich.cells import cell_len
-
-from fedkd._utils.arrays import AnyArray
 from fedkd._utils.file_access import foreign_file_error, is_foreign
 from fedkd._utils.files import write_text
 from fedkd.algorithms import ALGORITHMS
@@ -29,8 +23,6 @@ from fedkd.app.report.summary import (
 from fedkd.app.scenario.compatibility import check_conflicts
 from fedkd.app.scenario.config import Scenario
 from fedkd.app.scenario.experiments import renumber_tables
-from fedkd.calibration.decisions import ABSTAINED, as_probability
-from fedkd.data.types.base import Inputs
 from fedkd.errors import ScenarioError
 from fedkd.federation.privacy.mechanisms import MECHANISMS
 from fedkd.federation.releases import EVALUATION, STATISTICS
@@ -41,14 +33,10 @@ from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.requirement_checks import check_custom_method
 from fedkd.models import MODELS, check_model_specs
 from fedkd.models.base import CLASS_NAMES_KEY
-from fedkd.results.formatting import pad
-from fedkd.text import sanitize
 
 if TYPE_CHECKING:
-    from fedkd.distillation.classifier import TrainedClassifier
     from fedkd.models.onnx_export import ExportResult
 
-UNSURE = "(unsure)"
 _REGISTRIES = (ALGORITHMS, METHODS, MODELS, MECHANISMS, STATISTICS, GENERATORS)
 
 
@@ -111,64 +99,6 @@ class ClassificationTask:
         specs = (REGRESSION_SPECS if scenario.labels.bins else {}) | METRIC_SPECS | RISK_SPECS
         return {name: spec for name, spec in specs.items() if spec.higher_is_better is not None}
 
-    def format_predictions(
-        self,
-        student: Path,
-        inputs: Inputs,
-        parts: Mapping[str, Inputs],
-        *,
-        names: Sequence[str],
-        header: bool,
-        abstain_below: float | None,
-    ) -> list[str]:
-        """Return ``label  probability  text or name`` for each sample, and then any warnings.
-
-        For a continuous target, each line starts with the expected value.
-
-        Args:
-            student: Directory of the saved student.
-            inputs: The samples.
-            parts: The same samples by file. Warnings about them come last, as ``Notice``.
-            names: What identifies each sample to the user.
-            header: Whether column titles come first.
-            abstain_below: The threshold of the rule ``abstain``, or None for the saved rule.
-        """
-        model = _load_classifier(student, abstain_below)
-        probs = replace(model, reference=None).output_probabilities(inputs)
-        chosen = model.rule.decide(probs)
-        labels = [UNSURE if k == ABSTAINED else model.class_names[k] for k in chosen]
-        chosen = np.where(chosen == ABSTAINED, probs.argmax(axis=1), chosen)
-        columns = {"prediction": labels}
-        if model.bins is not None:
-            expected = [f"{value:.6g}" for value in probs @ model.bins.values]
-            columns = {"expected value": expected, "bin": labels}
-        columns["probability"] = [f"{row[k]:.3f}" for row, k in zip(probs, chosen, strict=True)]
-        lines = list(map(sanitize, names))
-        if header:
-            lines.insert(0, "input")
-        for title, values in reversed(columns.items()):
-            cells = [title, *values] if header else values
-            width = max(map(cell_len, cells))
-            lines = [f"{pad(cell, width)}  {line}" for cell, line in zip(cells, lines, strict=True)]
-        return [*lines, *model.check_coverage(parts)]
-
-    def tabulate_predictions(
-        self,
-        student: Path,
-        inputs: Inputs,
-        parts: Mapping[str, Inputs],
-        *,
-        abstain_below: float | None,
-    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
-        """Return the label, any expected value and each class's probability, and the warnings."""
-        model = _load_classifier(student, abstain_below)
-        probs = replace(model, reference=None).output_probabilities(inputs)
-        columns = {"prediction": model.decide(probs)}
-        if model.bins is not None:
-            columns["expected_value"] = probs @ model.bins.values
-        columns |= {f"probability_{name}": probs[:, i] for i, name in enumerate(model.class_names)}
-        return columns, model.check_coverage(parts)
-
     def export_student(self, student: Path, file: Path) -> str:
         """Export a classifier as an ONNX graph that outputs class probabilities."""
         from fedkd.models.onnx_export import export_onnx  # noqa: PLC0415
@@ -179,15 +109,6 @@ class ClassificationTask:
         export = export_onnx(student, file)
         write_onnx_readme(export)
         return str(export)
-
-
-def _load_classifier(folder: Path, abstain_below: float | None) -> TrainedClassifier:
-    from fedkd.distillation.classifier import TrainedClassifier  # noqa: PLC0415
-
-    model = TrainedClassifier.load(folder)
-    if abstain_below is None:
-        return model
-    return model.with_rule("abstain", threshold=as_probability("--abstain-below", abstain_below))
 
 
 def _check_plugins(scenario: Scenario) -> None:

@@ -1,20 +1,13 @@
 """Find and load a saved student, without importing what runs or reports on a federation."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fedkd._utils.file_access import check_access, is_file
 from fedkd._utils.files import read_json
 from fedkd.errors import ModelError, closest
 from fedkd.federation.deployment_settings import CLIENT_FILE, MODEL_LINK
-from fedkd.federation.run_lookup import (
-    completed_seeds,
-)
 from fedkd.models.completeness import check_complete, is_model_dir
 from fedkd.models.student import Student
-
-if TYPE_CHECKING:
-    pass
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:
@@ -32,6 +25,8 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     if is_model_dir(run):
         check_complete(run)
         return run
+    from fedkd.federation.run_lookup import completed_seeds  # noqa: PLC0415  # slow import
+
     seed = completed_seeds(run)[0]
     seed.require_student()
     folder = seed.main_student if method is None else seed.student(method)

@@ -14,8 +14,8 @@ import numpy as np
 
 from fedkd._utils.logs import collect_warnings
 from fedkd.app.run.prediction_files import check_output, write_output
+from fedkd.app.run.predictors import load_predictor
 from fedkd.app.run.saved_students import find_student_dir
-from fedkd.app.run.task_type import TaskType, task_from_student
 from fedkd.columns.dataframes import from_columns
 from fedkd.columns.names import column_name
 from fedkd.data.boilerplate import Boilerplate
@@ -83,16 +83,13 @@ def predict_arguments(
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
     inputs = _without_boilerplate(inputs, student, boilerplate_from, text)
-    task = _task(student, abstain_below)
-    lines = task.format_predictions(
-        student,
-        inputs,
-        _by_origin(parts),
-        names=[abridge(n, _MAX_PRINTED_WIDTH) for n in _display_names(inputs, _valid_rows(parts))],
-        header=header,
-        abstain_below=abstain_below,
-    )
-    return [*lines, *(notice for part in parts for notice in part.warnings)]
+    predictor = load_predictor(student, abstain_below)
+    names = [abridge(n, _MAX_PRINTED_WIDTH) for n in _display_names(inputs, _valid_rows(parts))]
+    return [
+        *predictor.format(inputs, names, header=header),
+        *predictor.check(inputs, _by_origin(parts)),
+        *(notice for part in parts for notice in part.warnings),
+    ]
 
 
 def write_predictions(
@@ -136,10 +133,8 @@ def write_predictions(
     parts = _read_arguments(student, arguments, text)
     inputs = concat_inputs(part.inputs for part in parts)
     inputs = _without_boilerplate(inputs, student, boilerplate_from, text)
-    task = _task(student, abstain_below)
-    predicted, notices = task.tabulate_predictions(
-        student, inputs, _by_origin(parts), abstain_below=abstain_below
-    )
+    predictor = load_predictor(student, abstain_below)
+    predicted = predictor.tabulate(inputs)
     copies = []
     for part in parts:
         num_rows = len(part.is_valid)
@@ -159,17 +154,9 @@ def write_predictions(
     )
     return [
         f"Wrote {len(inputs):,} predictions to {output}.{unsure}",
-        *notices,
+        *predictor.check(inputs, _by_origin(parts)),
         *(notice for part in parts for notice in part.warnings),
     ]
-
-
-def _task(student: Path, abstain_below: float | None) -> TaskType[Any]:
-    task = task_from_student(student)
-    if abstain_below is not None and task.name == "topics":
-        message = "$key only applies to classifiers, but this is a topic model."
-        raise DataError(message, key="--abstain-below", value=abstain_below, hint="Omit it.")
-    return task
 
 
 def _without_boilerplate(

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedkd._utils.arrays import AnyArray
 from fedkd.app.report.metrics import Metric
 from fedkd.app.report.topics.topic_page import write_topic_report
 from fedkd.app.report.topics.topic_summary import (
@@ -119,27 +118,6 @@ class TopicTask:
     def sweep_metrics(self, scenario: TopicScenario) -> dict[str, Metric]:
         """Return the metrics that a sweep can plot."""
         return TOPIC_METRIC_SPECS
-
-    def format_predictions(
-        self, student: Path, texts: Sequence[str], _: object, **_options: object
-    ) -> list[str]:
-        """Format the largest topics of each text for the terminal, followed by any warning."""
-        from fedkd.topics.topic_model import check_new_texts, format_predictions, load_topic_model
-
-        lines = format_predictions(load_topic_model(student), texts)
-        return [*lines, *check_new_texts("the input", texts)]
-
-    def tabulate_predictions(
-        self, student: Path, texts: Sequence[str], _: object, **_options: object
-    ) -> tuple[dict[str, AnyArray], Sequence[str]]:
-        """Return the largest topic's words and each topic's proportion, numbered from 1."""
-        from fedkd.topics.topic_model import check_new_texts, load_topic_model
-
-        model = load_topic_model(student)
-        proportions = model.text_proportions(texts)
-        columns = {f"topic_{number}": column for number, column in enumerate(proportions.T, 1)}
-        notices = check_new_texts("the input", texts)
-        return {"prediction": model.name_largest(proportions), **columns}, notices
 
     def export_student(self, student: Path, file: Path) -> str:
         """Raise :class:`ModelError`, since only classifiers can be exported to ONNX."""

@@ -8,7 +8,6 @@ from typing import Any
 
 from fedkd._utils.imports import import_optional
 from fedkd.data.readers.exports import resolve_votes
-from fedkd.data.readers.files import read_stored_dataset
 from fedkd.data.readers.tables import ColumnNames, RawTable
 from fedkd.errors import DataError
 
@@ -31,6 +30,8 @@ def open_hub(
     Raises:
         DataError: If the "train" split is missing, or if loading fails.
     """
+    from fedkd.data.readers.files import read_stored_dataset  # noqa: PLC0415  # imports pyarrow
+
     loaded = _load(spec)
     if "train" not in loaded:
         message = f"The dataset $value in $key has no 'train' split, only {', '.join(loaded)}."

@@ -1,94 +1,86 @@
-"""The network and the classifier of the bag-of-words model."""
+"""The bag-of-words classifier. A linear one loads and predicts without PyTorch."""
 
-import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
-import torch
-from torch import Tensor, nn
-from torch.nn import functional as F
 
-from fedkd._utils.arrays import Int64Array
-from fedkd.models.base import (
-    LOWERCASE_KEY,
-    ExportSpec,
-)
-from fedkd.models.bow.ngrams import FEATURES_VERSION, compare_pair, ngram_graph
-from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
+from fedkd._utils.arrays import Float32Array, Int64Array
+from fedkd.models.base import ExportSpec
+from fedkd.models.bow.ngrams import FEATURES_VERSION
 from fedkd.models.bow.tfidf import SparseInputs, TfIdf
-from fedkd.models.featurized import ModelInputs
 from fedkd.models.serialization import save_classifier
 from fedkd.models.shallow import DenseNetwork
-from fedkd.text import IGNORED, TOKEN
+from fedkd.models.upgrade import pickled_classes
 
-HIDDEN_INIT_STD = 0.1
-_SNIPPET = rf"""import re, unicodedata
-texts = ["a text"]
-ignored = r"{IGNORED}"
-lower = [unicodedata.normalize("NFKC", re.sub(ignored, "", text)).lower() for text in texts]
-inputs = {{"text": np.array([text.replace("i\u0307", "i") for text in lower], object)}}"""
-_PAIR_SNIPPET = f"""import regex
-{_SNIPPET.replace('"a text"', '"a text", "its pair"')}
+if TYPE_CHECKING:
+    from torch import Tensor
 
-{inspect.getsource(compare_pair)}
-tokens = [regex.findall({TOKEN.pattern!r}, text, regex.V1) for text in inputs["text"]]
-inputs = {{"text": np.array(list(map(compare_pair, tokens[::2], tokens[1::2])), object)}}"""
+    from fedkd.models.bow.network import BowNetwork
+
+# ruff: noqa: PLC0415  # PyTorch is imported only for training, saving and export.
 
 
-class BowNetwork(SparseEmbeddingBag):
-    """A linear model or one-hidden-layer ReLU network on sparse features.
+class LinearWeights(NamedTuple):
+    """A ``weight``, shape (num_columns, num_classes), and a ``bias``, shape (num_classes,)."""
 
-    The linear model is initialized to zero, so it initially predicts the uniform distribution.
-    """
-
-    def __init__(self, in_features: int, hidden_size: int, num_classes: int) -> None:
-        super().__init__(in_features, hidden_size or num_classes)
-        self.hidden_size = hidden_size
-        self.out = nn.Linear(hidden_size, num_classes) if hidden_size else None
-        if self.out is not None:
-            nn.init.normal_(self.weight, std=HIDDEN_INIT_STD)
-            nn.init.zeros_(self.out.bias)
-
-    def forward(self, columns: Tensor, values: Tensor, offsets: Tensor) -> Tensor:
-        """Return logits, shape (batch_size, num_classes).
-
-        Args:
-            columns: Concatenated int32 feature indices of all texts, shape (num_nonzeros,).
-            values: The corresponding float32 TF-IDF values, shape (num_nonzeros,).
-            offsets: The int32 start position of each text in ``columns``, shape (batch_size,).
-        """
-        sums = self.sum_bags(columns, values, offsets)
-        if self.out is None:
-            return sums
-        logits: Tensor = self.out(F.relu(sums))
-        return logits
+    weight: Float32Array
+    bias: Float32Array
 
 
-class _Uninitialized(nn.Linear):
-    """A layer that is given its weights. Drawing them would import SymPy, which takes a second."""
-
-    def reset_parameters(self) -> None:
-        pass
-
-
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class BowClassifier:
-    """A bag-of-words classifier. It always runs on the CPU, which is fast and deterministic."""
+    """A bag-of-words classifier. It always runs on the CPU, which is fast and deterministic.
+
+    Attributes:
+        num_classes: Number of output logits.
+        features: The featurizer.
+        network: The only copy of the weights. A loaded linear model has plain arrays, until
+            :attr:`module` replaces them.
+        pairs: Whether it reads pairs of texts.
+    """
 
     # It memorizes a site's samples, so it looks better than it is when it is personalized on them.
     min_own_weight: ClassVar[float] = 0.25
 
     num_classes: int
     features: TfIdf
-    module: BowNetwork
+    network: BowNetwork | LinearWeights
     pairs: bool = False
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # Up to 0.14.0, `module` was a field.
+        vars(self).update({"network" if key == "module" else key: state[key] for key in state})
+
+    @property
+    def module(self) -> BowNetwork:
+        """The PyTorch module with the trainable parameters."""
+        network = self.network
+        if isinstance(network, LinearWeights):
+            from fedkd.models.bow.network import linear_network
+
+            network = vars(self)["network"] = linear_network(*network)
+        return network
+
+    @property
+    def needs_torch(self) -> bool:
+        """Whether it has a hidden layer, and so cannot predict with :meth:`array_logits`."""
+        network = self.network
+        return not isinstance(network, LinearWeights) and network.out is not None
 
     def featurize(self, texts: Sequence[str]) -> SparseInputs:
         """Convert texts to sparse TF-IDF features."""
         return self.features.transform(texts)
+
+    def array_logits(self, inputs: SparseInputs, indices: Int64Array) -> Float32Array:
+        """Predict with a linear model. The arguments and shapes are those of :meth:`logits`."""
+        network = self.network
+        if not isinstance(network, LinearWeights):
+            network = LinearWeights(*(p.numpy(force=True) for p in (network.weight, network.bias)))
+        logits: Float32Array = inputs.matrix[indices] @ network.weight + network.bias
+        return logits
 
     def logits(self, inputs: SparseInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).
@@ -102,55 +94,33 @@ class BowClassifier:
 
     def extend_vocab(self, texts: Sequence[str]) -> BowClassifier:
         """Return a copy whose vocabulary also has the n-grams of ``texts``, with zero weights."""
+        from fedkd.models.bow.network import add_columns
+
         old = self.features
         new = TfIdf.fit(texts, self.features.num_features)
         is_new = ~np.isin(new.buckets, old.buckets)
         buckets = np.concatenate([old.buckets, new.buckets[is_new]])
         order = np.argsort(buckets)
         idf = np.concatenate([old.idf, new.idf[is_new]])[order]
-        module = BowNetwork(len(buckets), self.module.hidden_size, self.num_classes)
-        weights = dict(self.module.state_dict())
-        padding = (0, 0, 0, int(is_new.sum()))
-        weights["weight"] = F.pad(weights["weight"], padding)[torch.from_numpy(order)]
-        module.load_state_dict(weights)
-        return replace(self, features=TfIdf(old.num_features, buckets[order], idf), module=module)
+        network = add_columns(self.module, order, self.num_classes)
+        return replace(self, features=TfIdf(old.num_features, buckets[order], idf), network=network)
 
     def as_dense(self) -> DenseNetwork:
         """Return ordinary linear layers that share this classifier's weights, for DP-SGD."""
-        module = self.module
-        columns, width = self.module.weight.shape
-        first = _Uninitialized(columns, width, device="meta")
-        first.weight = nn.Parameter(module.weight.T)
-        first.bias = nn.Parameter(module.bias)
+        from fedkd.models.bow.network import dense_network
 
-        def features(inputs: ModelInputs, indices: Int64Array) -> Tensor:
-            batch = inputs.batch(indices)
-            sizes = np.diff(batch["offsets"], append=len(batch["columns"]))
-            rows = np.arange(len(indices)).repeat(sizes)
-            positions = torch.from_numpy(np.stack([rows, batch["columns"]]))
-            shape = (len(indices), columns)
-            return torch.sparse_coo_tensor(positions, batch["values"], shape, check_invariants=True)
-
-        rest = [] if module.out is None else [nn.ReLU(), module.out]
-        return DenseNetwork(nn.Sequential(first, *rest), features)
+        return dense_network(self.module)
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, including the graph that featurizes texts."""
-        layers = self.as_dense().layers
-        features = self.features
-        weight = F.pad(self.module.weight.T, (0, 1))  # the last column takes unknown n-grams
-        layers[0].weight = nn.Parameter(weight.contiguous())
-        return ExportSpec(
-            module=layers,
-            example_inputs={"bags": torch.zeros(2, weight.shape[1])},
-            input_description="normalized, lowercased texts",
-            snippet=_PAIR_SNIPPET if self.pairs else _SNIPPET,
-            preprocessor=lambda: ngram_graph(features.num_features, features.buckets, features.idf),
-            metadata={LOWERCASE_KEY: "yes"},
-        )
+        from fedkd.models.bow.network import export_network
+
+        return export_network(self.module, self.features, pairs=self.pairs)
 
     def save(self, folder: Path, class_names: Sequence[str]) -> None:
         """Save the weights, TF-IDF statistics, class names and a model card."""
+        import torch
+
         features = self.features
         weights = self.module.state_dict()
         weights["features.buckets"] = torch.tensor(features.buckets)
@@ -158,3 +128,7 @@ class BowClassifier:
         values = {"num_features": features.num_features, "hidden_size": self.module.hidden_size}
         values |= {"version": FEATURES_VERSION, "pairs": self.pairs}
         save_classifier(self, folder, class_names, "bow", weights, **values)
+
+
+if not TYPE_CHECKING:
+    __getattr__ = pickled_classes("fedkd.models.bow.network", "BowNetwork")

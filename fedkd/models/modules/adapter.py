@@ -24,7 +24,7 @@ from fedkd.models.featurized import LazyRows, even_batches
 from fedkd.models.hardware import is_out_of_memory
 from fedkd.models.modules.copying import copy_module, isolated
 from fedkd.models.serialization import WEIGHTS_FILE
-from fedkd.models.training.trainer import EVAL_BATCH_SIZE
+from fedkd.models.training.evaluation import EVAL_BATCH_SIZE
 
 logger = logging.getLogger(__name__)
 
@@ -190,6 +190,11 @@ class ModuleClassifier:
     module: nn.Module
     max_batch_size: int = field(default=DEFAULT_BATCH_SIZE, kw_only=True)
     uses_device: bool = field(default=False, kw_only=True)
+
+    @property
+    def takes_raw_inputs(self) -> bool:
+        """Whether the module does its own preprocessing. That of a subclass reads typed inputs."""
+        return type(self) is ModuleClassifier
 
     def featurize(self, inputs: Any) -> RawInputs:
         """Wrap the inputs without preprocessing, for a user-defined ``nn.Module`` student."""

@@ -11,7 +11,8 @@ from torch import Tensor
 from fedkd._utils.arrays import Int64Array
 from fedkd.models import Classifier, parse_model
 from fedkd.models.base import BIN_TENSORS
-from fedkd.models.bow.classifier import BowClassifier, BowNetwork
+from fedkd.models.bow.classifier import BowClassifier
+from fedkd.models.bow.network import BowNetwork
 from fedkd.models.combined import CombinedClassifier
 from fedkd.models.hardware import unwrap
 from fedkd.models.hf.checkpoint import checkpoint_fingerprint
@@ -49,7 +50,7 @@ def inherit_weights(
             like = module.state_dict()
             module.load_state_dict(_widen(parent.module.state_dict(), like, classes, size))
             texts = setup.transfer if setup.fit_inputs is None else setup.fit_inputs
-            return replace(student, features=parent.features, module=module).extend_vocab(texts)
+            return replace(student, features=parent.features, network=module).extend_vocab(texts)
         if isinstance(student, MLPClassifier) and isinstance(parent.module, TableNetwork):
             return _inherit_network(parent.module, student, classes)
         like = student.module.state_dict()

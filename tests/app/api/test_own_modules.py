@@ -28,6 +28,7 @@ from fedkd.models.modules.model import ModuleModel
 from fedkd.models.output_calibration import fold_calibration
 from fedkd.models.personalization.blend import Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
+from fedkd.models.single_module import as_module
 from fedkd.models.training.trainer import predict_proba
 from tests.algorithms.anchored.skewed_federation import held_out_losses
 from tests.errors import raises
@@ -338,7 +339,7 @@ def test_personalized_module_predicts_like_its_classifier(blend):
     own = built(linear, seed=1) if blend.weight else None
     model = PersonalizedClassifier(built(linear), own, blend)
     values = 20 * X  # Some probabilities are below the blend's floor.
-    probs = model.as_module()(torch.tensor(values)).softmax(dim=1).detach()
+    probs = as_module(model)(torch.tensor(values)).softmax(dim=1).detach()
     np.testing.assert_allclose(probs, predict_proba(model, Arrays(values)), atol=1e-5)
 
 

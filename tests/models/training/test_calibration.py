@@ -38,6 +38,8 @@ def test_estimate_temperature_is_regularized_on_small_samples():
 class Bounded(BowClassifier):
     """A classifier with a nonlinearity after its output layer."""
 
+    needs_torch = True
+
     def logits(self, inputs, indices):
         return super().logits(inputs, indices).tanh()
 

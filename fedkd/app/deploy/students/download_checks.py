@@ -39,13 +39,18 @@ from fedkd.methods import METHODS, parse_methods
 from fedkd.methods.lelp import LELP
 from fedkd.models import parse_model
 from fedkd.models.bow.encoder_part import encoder_part
-from fedkd.models.combined import KIND as COMBINED
 from fedkd.models.hf.encoder import MODULES_DIR
 from fedkd.models.hf.hub import pinned_name
 from fedkd.models.modules.model import ModuleModel
 from fedkd.models.output_layout import OutputLayout
 from fedkd.models.safe_load import merge_adapter
-from fedkd.models.serialization import HEAD_DIR, METADATA_FILE, README_FILE, read_metadata
+from fedkd.models.serialization import (
+    COMBINED_KIND,
+    HEAD_DIR,
+    METADATA_FILE,
+    README_FILE,
+    read_metadata,
+)
 from fedkd.models.subclass_head import MarginalizedClassifier, read_layout
 from fedkd.models.tabular.preprocessing import TableEncoder
 from fedkd.students.label_spaces import declared_positive
@@ -112,7 +117,7 @@ def _adopt_approved_model(folder: Path, scenario: AnyScenario) -> None:
             factory = read_json(folder / METADATA_FILE)["factory"]
             require_approved("factory", short_name(factory), short_name(model.factory))
         if encoder := encoder_part(model):
-            require_approved("kind", read_metadata(folder).kind, COMBINED)
+            require_approved("kind", read_metadata(folder).kind, COMBINED_KIND)
             folder = folder / HEAD_DIR
             kind = encoder.model
             name = encoder.name
