@@ -83,6 +83,7 @@ def merge_class_sets[EnsembleT: Ensemble](
     parent: AddedTeacher | None = None,
     *,
     finds_nesting: bool = True,
+    only_if_nested: bool = False,
 ) -> EnsembleT:
     """Return a view in which each teacher takes the classes that it lacks from the consensus.
 
@@ -91,6 +92,7 @@ def merge_class_sets[EnsembleT: Ensemble](
         weighted: The same with any trust and instance weights, which apply to the consensus.
         parent: An earlier student. It is one more teacher in the consensus, but not in the view.
         finds_nesting: Whether to look for more nesting than is declared.
+        only_if_nested: Whether to return ``predictions`` if no output includes several classes.
     """
     assert predictions.coverage is not None
     count = predictions.num_teachers
@@ -118,6 +120,8 @@ def merge_class_sets[EnsembleT: Ensemble](
         is_resolved |= is_coarse
     is_grouped = _are_grouped(nesting)
     coverage = np.where(is_grouped, 1, coverage) * ~is_resolved
+    if only_if_nested and not (is_grouped.any() or is_resolved.any()):
+        return predictions
     weights = compute_weights(weighted, slice(0, weighted.num_samples), (), "size").T
     if not is_grouped.any():
         own[:count] *= _align_priors(weighted, own[:count], weights.mean(axis=0))

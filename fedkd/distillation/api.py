@@ -48,6 +48,7 @@ from fedkd.distillation.teachers import (
     by_teacher,
     check_columns,
     find_label_type,
+    wrap_paths,
 )
 from fedkd.distillation.top_up import add_samples
 from fedkd.errors import ArgumentError, ArgumentTypeError, Notice, rescope_error_key
@@ -222,7 +223,7 @@ def distill(
     method, aggregation = parse_method(method, options, plugins=plugins, other_names=keywords)
     follow_ups = {"embeddings": embeddings, "head_weights": head_weights}
     _check_arguments(method, {"cost": cost, "bias": bias, **follow_ups})
-    teachers = by_teacher(teachers, "teachers")
+    teachers = wrap_paths(by_teacher(teachers, "teachers"))
     is_fixed = isinstance(transfer, AugmentedSet) or any(
         value is not None for value in (odds, *follow_ups.values())
     )

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from os import PathLike, fspath
+from os import PathLike
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,12 @@ from fedkd.columns.names import name_columns
 from fedkd.data.class_table import are_placeholders
 from fedkd.data.samples import format_truncated
 from fedkd.data.types.text import is_pair
-from fedkd.distillation.teachers import check_numbering, check_tokenizers, infer_classes
+from fedkd.distillation.teachers import (
+    SavedTeacher,
+    check_numbering,
+    check_tokenizers,
+    infer_classes,
+)
 from fedkd.errors import ArgumentError, ArgumentTypeError, ModelError, Notice, rescope_error_key
 from fedkd.models.serialization import METADATA_FILE
 from fedkd.models.teachers.answer_store import FIRST_BATCH_SIZE, AnswerStore
@@ -39,7 +44,6 @@ from fedkd.models.teachers.class_names import (
     name_outputs,
 )
 from fedkd.models.teachers.class_order import MIN_CLASS_SIZE, find_better_order
-from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.teachers.label_maps import LabelMap, check_cycles, declared_nesting
 from fedkd.models.teachers.originals import UserSamples
 
@@ -63,9 +67,9 @@ def user_samples(transfer: Any, inputs: Any, columns: Sequence[str]) -> UserSamp
 
 def open_teacher(teacher: Any, key: str, batch_size: int) -> BroughtModel | None:
     """Load a teacher of ``distill``, or return None for predictions that were made elsewhere."""
-    if isinstance(teacher, str | PathLike):
+    if isinstance(teacher, SavedTeacher):
         with rescope_error_key("teacher.name", key), rescope_error_key("model.name", key):
-            teacher = FrozenTeacher(name=fspath(teacher)).open().model
+            teacher = teacher.take()
     elif isinstance(teacher, pd.DataFrame | pd.Series) or not can_answer(teacher):
         return None
     return BroughtModel(teacher, key, batch_size)

@@ -1,9 +1,6 @@
 """The samples that ``distill`` adds to its transfer set, on request or by default."""
 
 from collections.abc import Mapping
-from contextlib import suppress
-from os import PathLike
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,13 +10,13 @@ from torch import Tensor
 from fedkd.data.types import to_inputs
 from fedkd.distillation.augmentation import AugmentedSet, augment
 from fedkd.distillation.inputs import read_inputs
-from fedkd.errors import ArgumentError, FedkdError
+from fedkd.distillation.teachers import SavedTeacher
+from fedkd.errors import ArgumentError
 from fedkd.methods.transfer import top_up_size
 from fedkd.models import is_fine_tuned
 from fedkd.models.spec import ModelSpec
 from fedkd.models.teachers.fitted_columns import model_behind, needed_columns
 from fedkd.models.teachers.locality import is_local
-from fedkd.models.teachers.saved_estimator import load_estimator
 
 _PREDICTIONS = np.ndarray | Tensor | pd.DataFrame | list | tuple
 
@@ -59,8 +56,8 @@ def add_samples(
         raise error
     if count is None and not (_is_cheap(student) and _has_texts(transfer, columns)):
         return unchanged
-    models = list(map(_open_file, teachers.values()))
-    if count is None and not all(isinstance(m, str | PathLike) or is_local(m) for m in models):
+    models = [t.peek() if isinstance(t, SavedTeacher) else t for t in teachers.values()]
+    if count is None and not all(isinstance(m, SavedTeacher) or is_local(m) for m in models):
         return unchanged
     if class_names is None:
         class_names = [name for model in models for name in _listed_classes(model)]
@@ -97,14 +94,6 @@ def _find_obstacle(
 def _has_texts(transfer: Any, columns: list[str]) -> bool:
     samples = read_inputs(transfer, columns, "transfer")
     return isinstance(samples, list) and {isinstance(text, str) for text in samples} == {True}
-
-
-def _open_file(teacher: Any) -> Any:
-    """Return the estimator that a file holds, and any other teacher as it is."""
-    if isinstance(teacher, str | PathLike) and Path(teacher).is_file():
-        with suppress(FedkdError):  # Querying it reports the problem under the teacher's name.
-            return load_estimator(Path(teacher))
-    return teacher
 
 
 def _is_cheap(student: Any) -> bool:

@@ -25,7 +25,7 @@ _PRELOADED = (
     "fedkd.models.tabular.network",
     "fedkd.models.tabular.estimator",
     "fedkd.models.bow.model",
-    "fedkd.models.bow.classifier",
+    "fedkd.models.bow.network",
     "sklearn.ensemble",
     "sklearn.linear_model",
 )

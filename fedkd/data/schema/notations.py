@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -44,6 +45,10 @@ class _Evidence:
     def is_clear(self) -> bool:
         """Whether only one decimal mark remains."""
         return len({notation[0] for notation in self.counts if not self.rules_out(notation)}) == 1
+
+
+# The draft, the notices and the reader all ask about the same immutable columns.
+_evidence: WeakKeyDictionary[Cells, _Evidence | None] = WeakKeyDictionary()
 
 
 def unify_notations(tables: Sequence[Columns]) -> list[Columns]:
@@ -98,25 +103,34 @@ def _contains(cells: Any, marks: str) -> bool:
 
 
 def _find_evidence(table: Columns) -> dict[str, _Evidence]:
-    """Try each notation on a sample of the strings in each column of numbers."""
-    evidence = {}
-    for name, cells in table.items():
-        samples = probe([cells]).notations()
-        counts = dict.fromkeys(SEPARATORS, 0)
-        total = 0
-        for cell, count in zip(samples.values, samples.counts().tolist(), strict=True):
-            if not (isinstance(cell, str) and _DIGITS.search(cell)):
-                continue
-            total += count
-            text = strip_limit(cell.strip())
-            amount = None if text[0].isalpha() else split_amount(text)
-            for notation in SEPARATORS:
-                if amount and _has_notation(amount[0], notation):
-                    counts[notation] += count
-        best = max(counts.values())
-        if best > (1 - _MAX_STRAY_FRACTION) * total and not are_categories([cells]):
-            evidence[name] = _Evidence(counts)
-    return evidence
+    """Return the evidence of each column of numbers."""
+    return {name: own for name, cells in table.items() if (own := _recall_evidence(cells))}
+
+
+def _recall_evidence(cells: Any) -> _Evidence | None:
+    if not isinstance(cells, Cells):
+        return _try_notations(cells)
+    if cells not in _evidence:
+        _evidence[cells] = _try_notations(cells)
+    return _evidence[cells]
+
+
+def _try_notations(cells: Any) -> _Evidence | None:
+    """Try each notation on a sample of a column's strings. Return None unless they are numbers."""
+    samples = probe([cells]).notations()
+    counts = dict.fromkeys(SEPARATORS, 0)
+    total = 0
+    for cell, count in zip(samples.values, samples.counts().tolist(), strict=True):
+        if not (isinstance(cell, str) and _DIGITS.search(cell)):
+            continue
+        total += count
+        text = strip_limit(cell.strip())
+        amount = None if text[0].isalpha() else split_amount(text)
+        for notation in SEPARATORS:
+            if amount and _has_notation(amount[0], notation):
+                counts[notation] += count
+    are_numbers = max(counts.values()) > (1 - _MAX_STRAY_FRACTION) * total
+    return _Evidence(counts) if are_numbers and not are_categories([cells]) else None
 
 
 def _has_notation(digits: str, notation: Notation) -> bool:

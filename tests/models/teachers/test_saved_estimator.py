@@ -3,6 +3,7 @@
 import copyreg
 import pickle
 from functools import partial
+from unittest.mock import Mock
 from zipfile import ZIP_DEFLATED
 
 import joblib
@@ -11,13 +12,16 @@ import pytest
 import skops.io
 from numpy.lib.recfunctions import repack_fields
 from sklearn.ensemble import GradientBoostingClassifier
+from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import LabelEncoder, SplineTransformer
 from sklearn.svm import LinearSVC
 from sklearn.tree._tree import Tree
 
+import fedkd
 from fedkd.errors import ModelError
+from fedkd.models.tabular import user_file
 from fedkd.models.teachers.saved_estimator import load_estimator
 from tests.errors import raises
 
@@ -96,3 +100,14 @@ def test_model_of_another_library_loads_with_any_label_encoder(save):
 def test_file_without_a_fitted_model_is_refused(content, save):
     with raises(ModelError, code="unsupported_format", mentions=type(content).__name__):
         load_estimator(save(content))
+
+
+def test_distill_reads_each_file_once_although_it_tops_up(tmp_path, monkeypatch):
+    texts = ["a great film", "an awful film"] * 10
+    model = make_pipeline(CountVectorizer(), LogisticRegression()).fit(texts, ["good", "bad"] * 10)
+    files = [tmp_path / f"{name}.joblib" for name in "abc"]
+    for file in files:
+        joblib.dump(model, file)
+    monkeypatch.setattr(user_file, "read_user_file", read := Mock(wraps=user_file.read_user_file))
+    assert fedkd.distill(files, texts, epochs=1).history.num_train > len(texts)
+    assert [call.args[0] for call in read.call_args_list] == files
