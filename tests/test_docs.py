@@ -2,13 +2,11 @@
 
 import cProfile
 import doctest
-import os
 import re
 import shlex
-import subprocess
-import sys
 import tomllib
 from importlib import import_module
+from itertools import chain
 from pathlib import Path
 from types import ModuleType
 
@@ -18,12 +16,12 @@ from sklearn.datasets import load_breast_cancer
 from typer.testing import CliRunner
 
 import fedkd
-from docs import source_links
+from docs import build, source_links
 from docs.__main__ import GENERATORS
 from fedkd._utils.files import read_json
 from fedkd.app.cli.app import app
 from fedkd.app.scenario.load import parse_scenario
-from tests.manual import page_text, python_blocks
+from tests.manual import DOCS, page_text, python_blocks
 
 ROOT = Path(__file__).resolve().parents[1]
 EXAMPLES = ROOT / "examples"
@@ -94,20 +92,28 @@ def test_release_files_have_the_same_version() -> None:
 
 @pytest.mark.slow
 def test_site_builds_without_warnings_or_remote_assets(tmp_path: Path) -> None:
-    build = [sys.executable, "-m", "mkdocs", "build", "--strict", "-d", str(tmp_path)]
-    env = os.environ | {"NO_MKDOCS_2_WARNING": "1"}
-    process = subprocess.run(build, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
-    assert process.returncode == 0, process.stdout + process.stderr
+    site = build.build(tmp_path)
     for name in ("knot", "lelp", "topics"):  # all LaTeX was converted
-        article = (tmp_path / "methods" / f"{name}.html").read_text("utf-8").split("article")[1]
+        article = (site / "methods" / f"{name}.html").read_text("utf-8").split("article")[1]
         assert "<math" in article and not {"$", "\\"} & set(article)
-    assert "run.num_workers" in (tmp_path / "changelog.html").read_text("utf-8")
+    assert "run.num_workers" in (site / "changelog.html").read_text("utf-8")
+    tour = (site / "architecture.html").read_text("utf-8")
+    file, line = re.findall(r'href="(?:\./)?(source/[^"#]+)#(line-\d+)"', tour)[0]
+    assert f'id="{line}"' in (site / file).read_text("utf-8")
     remote_asset = re.compile(
         r"""<(?:script|img|iframe|link rel="?stylesheet"?)[^>]*(?:src|href)="?http"""
     )
     assert not [
-        page for page in tmp_path.rglob("*.html") if remote_asset.search(page.read_text("utf-8"))
+        page for page in site.rglob("*.html") if remote_asset.search(page.read_text("utf-8"))
     ]
+
+
+def test_navigation_lists_every_page_once() -> None:
+    sections = tomllib.loads(build.CONFIG.read_text("utf-8"))["project"]["nav"]
+    entries = (entry for section in sections for entry in chain(*section.values()))
+    listed = [page for entry in entries for page in entry.values()]
+    pages = [page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")]
+    assert sorted(listed) == sorted([*pages, "changelog.md"])
 
 
 def run_python(snippet: str, capsys: pytest.CaptureFixture[str]) -> None:
