@@ -100,6 +100,8 @@ def gated(handler: Handler) -> Callable[[Message, Context], Message]:
         asked = ""
         try:
             client = load_client(client_folder(context))
+            if not client.config.deployed:  # It has no operator who could edit the policy.
+                client = replace(client, known_policy=client.policy)
             asked = step_id(client, message)
             check_refusals(client, asked)
             check_plugins_are_unchanged(client)

@@ -10,6 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 
 from fedkd._utils.files import atomic_open
+from fedkd.cache.memory import SizedCache
 from fedkd.data.samples import Samples
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.storage import fingerprint
@@ -21,11 +22,18 @@ from fedkd.federation.run_directory import GENERATOR_FILE, TEMPLATE_FILE
 from fedkd.generators import load_generator
 
 PUBLIC_SETS = ("transfer", "test")
+_load_generator = lru_cache(maxsize=1)(load_generator)  # All simulated clients get the same one.
 
 
 def public_inputs(folder: Path, config: ClientConfig, name: str) -> Inputs:
     """Return the public "transfer" or "test" inputs."""
     return _public_set(folder, config, name)[0]
+
+
+def query_rows(folder: Path, config: ClientConfig, rows: range) -> Inputs:
+    """Return a part of the transfer set, as the same object for all clients of this process."""
+    _, part = _select(public_inputs(folder, config, "transfer"), rows)
+    return part
 
 
 def public_fingerprint(folder: Path, config: ClientConfig, name: str) -> str:
@@ -53,7 +61,7 @@ def accept_generator(folder: Path, config: ClientConfig, data: bytes) -> None:
     file = folder / GENERATOR_FILE
     if not file.is_file():
         template = read_template(folder, config)
-        generator = load_generator(data)
+        generator = _load_generator(data)
         template.check(generator, sampling.statistic, len(config.class_names))
         template.check_dim(generator, sampling.encoder or config.teacher)
         with atomic_open(file) as stream:
@@ -89,8 +97,16 @@ def _regenerate(
     template_key: tuple[Path, int], data: bytes | None, num_classes: int, size: int, seed: int
 ) -> tuple[Inputs, str]:
     template = Template.read(template_key[0].parent)
-    generator = template.schema_generator(num_classes) if data is None else load_generator(data)
+    generator = template.schema_generator(num_classes) if data is None else _load_generator(data)
     return template.draw(generator, size, seed)
+
+
+def _select_rows(inputs: Inputs, rows: range) -> tuple[Inputs, Inputs]:
+    """Return the whole too, so that no other object can get its ID while that is a key."""
+    return inputs, inputs if len(rows) == len(inputs) else inputs[rows.start : rows.stop]
+
+
+_select = SizedCache(_select_rows, lambda _: 1, 2, key=lambda inputs, rows: (id(inputs), rows))
 
 
 @lru_cache(maxsize=8)

@@ -108,6 +108,7 @@ def load_input(
         client.cache_dir,
         scope,
         parse_teacher(client.config.teacher, "teacher"),
+        _is_simulated=not client.config.deployed,
     )
 
 

@@ -7,7 +7,7 @@ test set. The metrics leave only as an additive statistic (:mod:`clients.student
 """
 
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -17,9 +17,10 @@ import numpy as np
 
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd._utils.disk import is_disk_error
-from fedkd._utils.files import CHECKSUM_FILE, list_files, write_array
+from fedkd._utils.files import CHECKSUM_FILE, list_files, write_array, write_secret
 from fedkd._utils.remote_files import call_on_driver, fetch
 from fedkd._utils.shared_weights import link_directory, link_or_copy
+from fedkd.cache.memory import SizedCache
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.spec import InputSpec
 from fedkd.errors import FedkdError, ReleaseError
@@ -31,6 +32,7 @@ from fedkd.federation.site_teacher import site_nesting
 from fedkd.metrics.nested_classes import sum_nested
 from fedkd.models import Classifier, TrainableModel, parse_model, saved_classifier
 from fedkd.models.combined import add_encoder_head
+from fedkd.models.decoded import has_frozen_features
 from fedkd.models.determinism import flush_denormals, single_thread
 from fedkd.models.hardware import is_out_of_memory
 from fedkd.models.modules.adapter import IsolatedClassifier, ModuleClassifier
@@ -47,11 +49,13 @@ from fedkd.students.pruning import PREDICTIONS_FILE
 
 from .client import Client
 from .downloads import Download
+from .public_sets import public_fingerprint
 from .refusals import ERROR_LOG_FILE, log_error
 from .student_evaluation import save_predictions
 from .teachers.classifier_client import ClassifierClient, score_predictions
 
 STUDENT_DIR = "student"
+MAX_CHECKED_BYTES = 2**22  # of the files in memory. Simulated clients link any large student.
 
 
 def store_student_chunk(client: Client, fields: Fields) -> Metrics:
@@ -101,9 +105,18 @@ def receive_student(
     """
 
     def accept(weights: bytes) -> Mapping[str, object]:
-        _build_student(
-            client, model, folder, weights, structure=fields["structure"], template=template
+        build = partial(
+            _build_student,
+            *(client, model, folder, weights),
+            structure=fields["structure"],
+            template=template,
         )
+        if _shares_files(client, model, folder):
+            queries = public_fingerprint(client.folder, client.config, "transfer")
+            key = fields["sha256"], fields["structure"], client.label_id, repr(model), queries
+            _write_student(folder, _checked_files(key, build))
+        else:
+            build()
         # The server could craft weights that cause slow denormal arithmetic for one sample, and
         # detect that sample from the response time.
         with flush_denormals() if client.policy.protected_unit else nullcontext():
@@ -116,6 +129,29 @@ def receive_student(
 
     download = Download(folder, STUDENT_DIR)
     return download.receive(client, fields, max_student_bytes(model), accept=accept, link=link)
+
+
+def _shares_files(client: Client, model: TrainableModel, folder: Path) -> bool:
+    """Whether a simulated client takes a round's student as any other has built and checked it."""
+    is_small = has_frozen_features(model) and not any(model.files())
+    return is_small and not client.config.deployed and folder != client.folder
+
+
+def _build_files(key: Hashable, build: Callable[[], Path]) -> dict[Path, bytes]:
+    """Return the contents of the student that ``build`` saves. ``key`` is all that it reads."""
+    student = build()
+    return {file.relative_to(student): file.read_bytes() for file in list_files([student]).values()}
+
+
+_checked_files = SizedCache(
+    _build_files, lambda files: sum(map(len, files.values())), MAX_CHECKED_BYTES, lambda key, _: key
+)
+
+
+def _write_student(folder: Path, files: Mapping[Path, bytes]) -> None:
+    """Save a checked student. It only counts once :class:`Download` has recorded its hash."""
+    for name, content in files.items():
+        write_secret(folder / STUDENT_DIR / name, content)
 
 
 def max_student_bytes(model: TrainableModel) -> int:
@@ -134,8 +170,8 @@ def _build_student(
     *,
     structure: object,
     template: Path | None,
-) -> None:
-    """Build the student from the local settings, and save it with these weights in ``folder``."""
+) -> Path:
+    """Build the student from the local settings with these weights, and return its directory."""
     staging = folder / f".{STUDENT_DIR}.new"
     is_final = folder == client.folder  # Only the final student is for the operator to use.
     try:
@@ -160,7 +196,7 @@ def _build_student(
             if is_final:
                 merge_adapter(staging, model)
         shutil.rmtree(folder / STUDENT_DIR, ignore_errors=True)
-        staging.rename(folder / STUDENT_DIR)
+        return staging.rename(folder / STUDENT_DIR)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 

@@ -51,7 +51,7 @@ from fedkd.pipeline.client_model import ClientModel
 from fedkd.pipeline.local_data import LocalData
 
 from .client import Client
-from .public_sets import public_fingerprint, read_template
+from .public_sets import public_fingerprint, query_rows, read_template
 from .received_inputs import input_hash, load_input
 from .refusals import ERROR_LOG_FILE, log_error
 from .state import STATE_DIR, VALUES_FILE, StepState, out_of_order_error, publish_model, step_dir
@@ -93,11 +93,10 @@ class LocalSite:
     def queries(self) -> Inputs:
         """The queries that the step predicts on, or else all of them."""
         self._require("needs_queries", self.facts.num_queries > 0)
-        queries = self.client.public_inputs("transfer")
         release = self.step.release
         if isinstance(release, Predictions):
-            return queries[release.rows.start : release.rows.stop]
-        return queries
+            return query_rows(self.client.folder, self.client.config, release.rows)
+        return self.client.public_inputs("transfer")
 
     @property
     def teacher(self) -> ModelConfig:

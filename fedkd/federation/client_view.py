@@ -15,6 +15,7 @@ from fedkd.federation.facts import Facts
 from fedkd.models.base import Classifier, ModelConfig, TrainableModel
 
 if TYPE_CHECKING:
+    from fedkd.models.decoded import DecodedStudent
     from fedkd.pipeline.client_model import ClientModel
     from fedkd.pipeline.local_data import LocalData
 
@@ -37,6 +38,7 @@ class ReceivedStudent:
     _cache_dir: Path
     _scope: ExitStack | None = None
     _teacher: ModelConfig | None = None
+    _is_simulated: bool = False
 
     def load(self) -> Classifier:
         """Return a new copy, which the step may train. It is on its device until the step ends."""
@@ -45,16 +47,33 @@ class ReceivedStudent:
             load_for_training,
         )
 
-        classifier = load_for_training(self._folder, self.settings, self._cache_dir)
+        if self._decoded:
+            classifier = self._decoded.copy()
+        else:
+            classifier = load_for_training(self._folder, self.settings, self._cache_dir)
         if self._scope is not None:
             self._scope.enter_context(keep_on_device(classifier))
         return self._teacher.limit_batches(classifier) if self._teacher else classifier
 
     def logits(self, inputs: Inputs) -> Float64Array:
-        """Return the logits of any ``inputs``, shape (num_samples, num_classes)."""
+        """Return the logits of any ``inputs``, shape (num_samples, num_classes).
+
+        Simulated clients compute those of ``site.queries`` once, if the features are frozen.
+        """
         from fedkd.models.training.trainer import predict_logits  # noqa: PLC0415  # imports PyTorch
 
+        if self._decoded:
+            return self._decoded.logits(inputs)
         return predict_logits(self._classifier, inputs)
+
+    @cached_property
+    def _decoded(self) -> DecodedStudent | None:
+        """The student that this process's clients share. A deployed one checks its own files."""
+        from fedkd.models import decoded  # noqa: PLC0415  # imports PyTorch
+
+        if not (self._is_simulated and decoded.has_frozen_features(self.settings)):
+            return None
+        return decoded.decode_student(self._folder, self.sha256, self.settings, self._cache_dir)
 
     @cached_property
     def _classifier(self) -> Classifier:

@@ -14,6 +14,7 @@ from fedkd._utils.arrays import AnyArray, BoolArray, Float64Array, Int64Array
 from fedkd.data.samples import Samples
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.base import Inputs
+from fedkd.data.types.table import TableRows
 
 MIN_PAIRS = 30  # of neighbors. Their correlation then has a standard error below 0.2.
 MIN_EXPECTED_CHANGES = 20  # of the label, in a random order. With fewer, runs can be chance.
@@ -71,6 +72,8 @@ def rank_features(inputs: Inputs) -> Int64Array:
     else:
         vectors = inputs.as_vectors()
     columns = vectors.T[:: vectors.shape[1] // MAX_COLUMNS + 1]
+    if isinstance(inputs, TableRows):  # Its vectors are ranks already.
+        return np.asarray(columns.T, np.int64)
     ranks = [np.unique(cells, return_inverse=True)[1] for cells in columns]
     return np.array(ranks, np.int64).reshape(len(ranks), len(inputs)).T
 
@@ -109,19 +112,21 @@ def is_sorted(values: Int64Array, strata: Int64Array, max_restarts: int = 1) -> 
         strata: Ascending indices of the stretches that may be sorted on their own, of that shape.
         max_restarts: How often it may start over, as where two sorted files were joined.
     """
-    is_inside = np.diff(strata) == 0
-    steps = np.diff(values)[is_inside]
+    steps = (values[1:] - values[:-1])[strata[1:] == strata[:-1]]
     num_changes = np.count_nonzero(steps)
     # No order returns to a value before a restart or the next stratum. Most columns fail this test.
     num_strata = len(values) - len(steps)
     if not num_changes or num_changes > (num_strata + max_restarts) * (np.ptp(values) + 1):
         return False
-    orders = [steps, -steps]
-    if num_changes < len(steps) / 2:  # Any order would do for values that are all distinct.
-        cells = strata * (values.max() + 1) + values
-        _, first_rows, codes = np.unique(cells, return_index=True, return_inverse=True)
-        orders.append(np.diff(first_rows[codes])[is_inside])
-    return bool(min(np.count_nonzero(order < 0) for order in orders) <= max_restarts)
+    num_descents = np.count_nonzero(steps < 0)
+    if min(num_descents, num_changes - num_descents) <= max_restarts:
+        return True
+    if num_changes >= len(steps) / 2:  # Any order would do for values that are all distinct.
+        return False
+    cells = strata * (values.max() + 1) + values
+    runs = cells[np.append(True, cells[1:] != cells[:-1])]
+    _, first_runs, codes = np.unique(runs, return_index=True, return_inverse=True)
+    return bool(np.count_nonzero(np.diff(first_runs[codes]) < 0) <= max_restarts)
 
 
 def _stretches(num_samples: int, count: int) -> Int64Array:
@@ -138,12 +143,13 @@ def _sort_levels(ranks: Int64Array, label: Int64Array) -> Iterator[Int64Array]:
     strata = np.zeros(num_samples, np.int64)
     # If a class returns even once, features can show whether that is another recording.
     columns = [(label, 0 if ranks.shape[1] else 1), *((values, 1) for values in ranks.T)]
+    columns.sort(key=lambda column: np.count_nonzero(np.diff(column[0])))  # the coarsest first
     while num_samples - strata[-1] > MIN_PAIRS:
         keys = (values for values, restarts in columns if is_sorted(values, strata, restarts))
-        changes = [np.diff(values) != 0 for values in keys]
-        if not changes:
+        key = next(keys, None)
+        if key is None:
             break
-        is_start = min(changes, key=np.count_nonzero) | (np.diff(strata) != 0)
+        is_start = (np.diff(key) != 0) | (np.diff(strata) != 0)
         strata = np.append(0, is_start.cumsum())
         yield strata
     yield np.arange(num_samples)
@@ -183,9 +189,10 @@ def _are_dependent(
 
 def _change_ratio(label: Int64Array, strata: Int64Array, is_pair: BoolArray) -> float:
     """Return how often the label changes between the pairs, relative to shuffled strata."""
-    counts = scipy.sparse.coo_array((np.ones(len(label)), (strata, label))).tocsr()
+    width = label.max() + 1
+    cells, counts = np.unique(strata * width + label, return_counts=True)
     sizes = np.bincount(strata)
-    differing = (sizes**2 - (counts * counts).sum(axis=1)) / (sizes * (sizes - 1)).clip(1)
+    differing = (sizes**2 - np.bincount(cells // width, counts**2)) / (sizes * (sizes - 1)).clip(1)
     expected = differing[strata[1:][is_pair]].sum()
     if expected < MIN_EXPECTED_CHANGES:
         return 1.0

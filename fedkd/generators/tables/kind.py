@@ -241,13 +241,18 @@ class TableKind(TableLayout):
     def _gaps(self, counts: Float64Array) -> dict[int, float]:
         """Return each numeric column's gap by its index, given counts of shape (num_cells,)."""
         return {
-            index: largest_gap(self._positions(index)[:-1], counts[self.spans[index]])
+            index: largest_gap(self._positions[index][:-1], counts[self.spans[index]])
             for index in self._summed
         }
 
+    @cached_property
+    def _feature_ranges(self) -> list[Float64Array]:
+        """The range of each feature in the Gram matrix, by column."""
+        return [np.ptp(table, axis=0) / FEATURE_SCALE for table in self.features]
+
     def _feature_gaps(self, gaps: Mapping[int, float]) -> Float64Array:
         """Return the gap of each feature in the Gram matrix, shape (dim,)."""
-        by_column = [np.ptp(table, axis=0) / FEATURE_SCALE for table in self.features]
+        by_column = [own.copy() for own in self._feature_ranges]
         for index, gap in gaps.items():
             by_column[index][:1] = gap
         return np.concatenate(by_column)
@@ -278,7 +283,7 @@ class TableKind(TableLayout):
             for name, move in moves.items()
         }
 
-    @property
+    @cached_property
     def size_weights(self) -> Float64Array:
         """Average the columns, whose sums are the class size plus their cells' noise."""
         sizes = np.array([cells.size for cells in self.columns])
@@ -396,14 +401,15 @@ class TableKind(TableLayout):
         )
         arrays = {"histograms": self.unit * weights.sum_by_class(one_hot)}
         if self._num_sums:
-            values = [self._positions(index)[cells[:, index]] for index in self._summed]
+            values = [self._positions[index][cells[:, index]] for index in self._summed]
             terms = np.column_stack([np.ones((len(cells), 2)), *values])
             arrays["sums"] = weights.sum_by_class(np.rint(SUM_SCALE * self.unit * terms))
         return arrays
 
-    def _positions(self, index: int) -> Float64Array:
-        """Return the value in [-1, 1] that each cell of a numeric column adds to a class sum."""
-        return self._column_features(index)[:, 0] / FEATURE_SCALE
+    @cached_property
+    def _positions(self) -> dict[int, Float64Array]:
+        """For each numeric column, the value in [-1, 1] that each cell adds to a class sum."""
+        return {index: self._column_features(index)[:, 0] / FEATURE_SCALE for index in self._summed}
 
     def _expand(self, cells: AnyArray) -> Int64Array:
         """Look up the features of the first block's cells, shape (num_samples, dim)."""
@@ -503,7 +509,7 @@ class TableKind(TableLayout):
             errors = stddevs["sums"] / self.perturbation_stddev / SUM_SCALE  # relative to `noise`
             starts = np.cumsum([0, *(table.shape[1] for table in self.features)])
             for index, own, error in zip(self._summed, sums[2:], errors[2:], strict=True):
-                values = self._positions(index)
+                values = self._positions[index]
                 marginal = marginals[index]
                 sum_variance = (noise * error) ** 2
                 matched = marginal.match_sums(values, own, sum_variance, counts)
