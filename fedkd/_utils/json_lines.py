@@ -68,12 +68,17 @@ def read_rows(path: Path, *, missing_ok: bool = False) -> dict[str, list[Any]]:
 
     The result is empty if the file is empty, or if it is missing and ``missing_ok`` is set.
     """
-    columns: dict[str, list[Any]] = {}
     if missing_ok and not is_file(path):
-        return columns
+        return {}
     with path.open(encoding="utf-8") as file:
-        while lines := list(islice(file, ROW_CHUNK_SIZE)):
-            for row in json.loads(f"[{','.join(lines)}]"):
-                for key, value in row.items():
-                    columns.setdefault(key, []).append(value)
+        return parse_rows(file)
+
+
+def parse_rows(file: Iterator[str]) -> dict[str, list[Any]]:
+    """Like :func:`read_rows`, for the lines of a file."""
+    columns: dict[str, list[Any]] = {}
+    while lines := list(islice(file, ROW_CHUNK_SIZE)):
+        for row in json.loads(f"[{','.join(lines)}]"):
+            for key, value in row.items():
+                columns.setdefault(key, []).append(value)
     return columns

@@ -19,6 +19,7 @@ import scipy
 
 from fedkd._utils.arrays import Float64Array, Int32Array, Int64Array
 from fedkd.data.types.text import Texts
+from fedkd.data.types.tokens import Tokens
 from fedkd.errors import ArgumentError
 from fedkd.generators.base import (
     SENSITIVITY,
@@ -34,7 +35,6 @@ from fedkd.generators.denoising import denoise_exponential
 from fedkd.generators.perturbation import Perturbation, SampleWeights
 from fedkd.generators.texts import draw_texts, naive_bayes_logits
 from fedkd.models.bow.ngrams import PREFIX_LENGTH, hash_ngrams, prefix, with_prefixes
-from fedkd.text import tokenize
 
 NUM_HASHES = 2**18  # the default `num_features` of a bag of words
 MIN_BUCKETS = 2**8  # per class
@@ -273,7 +273,7 @@ def _hash_rows(
     An n-gram weighs its length, up to that of a stem. Short words are frequent in any language,
     so this is a stand-in for IDF weights that costs no budget.
     """
-    rows = [list(dict.fromkeys(to_ngrams(tokenize(text)))) for text in texts]
+    rows = [list(dict.fromkeys(to_ngrams(tokens))) for tokens in Tokens.of(texts).to_lists()]
     ngrams = [ngram for row in rows for ngram in row]
     weights = np.array([min(len(ngram), PREFIX_LENGTH) for ngram in ngrams], np.float64)
     starts = np.cumsum([0, *map(len, rows)])

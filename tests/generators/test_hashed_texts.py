@@ -11,10 +11,11 @@ from fedkd.errors import ArgumentError, ReleaseError
 from fedkd.generators import SENSITIVITY, HashedTextKind, load_generator
 from fedkd.generators.clipping import clipping_weights
 from fedkd.generators.hashed_texts import NUM_HASHES, pseudo_words
-from fedkd.models.bow.ngrams import count_ngrams, hash_ngrams
+from fedkd.models.bow.ngrams import hash_ngrams
 from tests.errors import codes, raises
 from tests.generators.assertions import assert_sensitivity, assert_valid
 from tests.generators.conftest import make_case
+from tests.models.ngrams import count_matrix
 
 KIND = HashedTextKind(3, 256)
 _, TEXTS, LABELS = make_case("text")
@@ -52,7 +53,7 @@ def test_bag_of_words_counts_a_pseudo_word_as_the_real_one():
     words = ["bad", "ça", "?"]
     substitutes = pseudo_words(hash_ngrams(words, NUM_HASHES))
     for num_features in (NUM_HASHES, 1024):
-        real, pseudo = (count_ngrams(texts, num_features) for texts in (words, substitutes))
+        real, pseudo = (count_matrix(texts, num_features) for texts in (words, substitutes))
         assert real[:, :num_features].nnz == 3
         assert not pseudo[:, num_features:].nnz  # so the student ignores character trigrams
         assert real.multiply(pseudo).nnz == 3

@@ -2,7 +2,26 @@
 
 import re
 
+import numpy as np
+import scipy
 from sklearn.feature_extraction.text import HashingVectorizer
+
+from fedkd.models.bow.ngrams import NgramCounts, count_ngrams
+from fedkd.models.training.rare_features import common_ngrams
+
+
+def count_matrix(texts, num_buckets: int, field: str = "counts"):
+    """Arrange a field of fedkd's counts in a matrix with one row per text."""
+    rows = NgramCounts([bag for block in count_ngrams(texts, num_buckets) for bag in block.bags])
+    arrays = getattr(rows, field).astype(np.int64), rows.buckets, rows.offsets
+    return scipy.sparse.csr_matrix(arrays, (len(texts), 2 * num_buckets))
+
+
+def read_by_teacher(texts, min_people: int, groups=()) -> list[str]:
+    """Return the words and bigrams that a bag of words is trained on."""
+    return [
+        term for rows in common_ngrams(texts, min_people, groups) for row in rows for term in row
+    ]
 
 
 def reference_ngrams(text: str, max_n: int = 2) -> list[str]:

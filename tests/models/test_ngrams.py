@@ -8,10 +8,15 @@ import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 
 from fedkd.cache.memory import bypass_memory_caches
+from fedkd.data.split.near_copies import group_near_copies
+from fedkd.data.types import tokens
+from fedkd.data.types.text import Texts
+from fedkd.generators.texts import list_terms
 from fedkd.models.bow import ngrams
-from fedkd.models.bow.ngrams import count_ngrams, word_buckets
+from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.tfidf import TfIdf
-from tests.models.ngrams import reference_ngrams, reference_trigrams
+from fedkd.models.training.rare_features import drop_rare_features
+from tests.models.ngrams import count_matrix, reference_ngrams, reference_trigrams
 
 TEXTS = [
     "The cat, the cat sat.",
@@ -24,36 +29,54 @@ TEXTS = [
 
 @pytest.mark.parametrize("buckets", [1, 1000, 2**18])
 def test_ngram_counts_match_sklearn_hashing_vectorizer(buckets: int):
-    counts = count_ngrams(TEXTS, buckets)
+    counts = count_matrix(TEXTS, buckets)
     hasher = HashingVectorizer(n_features=buckets, analyzer=list, alternate_sign=False, norm=None)
     assert (counts[:, :buckets] != hasher.transform(map(reference_ngrams, TEXTS))).nnz == 0
     assert (counts[:, buckets:] != hasher.transform(map(reference_trigrams, TEXTS))).nnz == 0
     words = hasher.transform([reference_ngrams(text, max_n=1) for text in TEXTS])
-    assert word_buckets(TEXTS, buckets).tolist() == np.unique(words.indices).tolist()
+    is_word = count_matrix(TEXTS, buckets, "is_word")
+    assert (is_word[:, :buckets] != words.sign()).nnz == is_word[:, buckets:].sum() == 0
 
 
-def test_count_ngrams_handles_empty_input():
-    counts = count_ngrams([], 16)
-    assert counts.shape == (0, 32)
-    assert not len(word_buckets([], 16))
+def test_no_texts_have_no_rows():
+    tfidf = TfIdf.fit([], 16)
+    assert tfidf.transform([]).matrix.shape == (0, 1)
 
 
-def test_each_text_is_tokenized_once_for_all_folds(monkeypatch):
-    texts = [f"fold text number {index}" for index in range(6)]
-    monkeypatch.setattr(ngrams, "tokenize", spy := Mock(side_effect=ngrams.tokenize))
+def test_counts_do_not_depend_on_blocks_or_on_what_is_cached(monkeypatch):
+    with bypass_memory_caches():
+        expected = count_matrix(TEXTS * 2, 991)
+    monkeypatch.setattr(ngrams, "TEXTS_PER_BLOCK", 3)
+    count_matrix(TEXTS[::2], 991)
+    assert (count_matrix(TEXTS * 2, 991) != expected).nnz == 0
+
+
+def test_each_text_is_tokenized_once_for_all_readers_and_folds(monkeypatch):
+    texts = Texts(f"fold text number {index}" for index in range(6))
+    monkeypatch.setattr(tokens, "_TOKENIZER", tokens._Tokenizer())
+    monkeypatch.setattr(tokens, "tokenize", spy := Mock(side_effect=tokens.tokenize))
     for fold in (texts[:4], texts[2:], texts):
-        TfIdf.fit(fold, 997).transform(texts)
-    assert sorted(call.args[0] for call in spy.call_args_list) == texts
+        group_near_copies(fold, *np.zeros((2, len(fold)), int))
+        list_terms(fold)
+        drop_rare_features(BagOfWords(), fold, 2)
+        TfIdf.fit(fold, 997).transform(fold)
+    assert tuple(sorted(call.args[0] for call in spy.call_args_list)) == texts
+
+
+def test_bags_of_another_model_are_refused():
+    bags = drop_rare_features(BagOfWords(num_features=16), Texts(TEXTS), 2)
+    with pytest.raises(ValueError, match="num_features"):
+        TfIdf.fit(bags, 32)
 
 
 def test_bypassed_caches_hash_a_known_token_again(monkeypatch):
-    count_ngrams(["secret"], 997)
+    count_matrix(["secret"], 997)
     monkeypatch.setattr(ngrams, "trigrams", spy := Mock(side_effect=ngrams.trigrams))
-    count_ngrams(["secret secret"], 997)
+    count_matrix(["secret secret"], 997)
     assert spy.call_count == 0
     with bypass_memory_caches():
-        count_ngrams(["secret secret secret"], 997)
-    assert spy.call_count == 3
+        count_matrix(["secret secret secret"], 997)
+    assert spy.call_count == 1
 
 
 def test_only_equal_featurizers_share_their_features():

@@ -10,11 +10,10 @@ from fedkd.federation.releases.generators import declare_statistic
 from fedkd.federation.releases.statistic import PrivateData
 from fedkd.generators import Perturbation, TextKind
 from fedkd.generators.texts import list_terms
-from fedkd.models.bow.model import BagOfWords
 from fedkd.models.bow.pairs import link_pairs, pair_terms, split_pair
 from fedkd.models.spec import ModelSpec
-from fedkd.models.training.rare_features import drop_rare_features
 from fedkd.pipeline.local_data import LocalData
+from tests.models.ngrams import read_by_teacher
 
 NAME = "okonkwo"
 PREMISE = f"{NAME} has fever"
@@ -44,12 +43,11 @@ def routes_with(name, own, groups=()):
     generator = TextKind.plan(listed, num_classes=2)
     generator = generator.fit(generator.compute(pairs, np.zeros(len(pairs), int), None))
     queries, _ = Template.of(pairs).draw(generator, 100, run_seed=0)
-    bags = drop_rare_features(BagOfWords(), pairs, 2, groups)
     found = {
         "list": name in " ".join(listed),
         "statistics": total["counts"][:, 1:4].any(),
         "queries": name in " ".join(queries.as_text()),
-        "teacher": any(name in bag.words + bag.bigrams for bag in bags),
+        "teacher": name in " ".join(read_by_teacher(pairs, 2, groups)),
     }
     return {route for route, has_name in found.items() if has_name}
 
@@ -74,7 +72,7 @@ def test_name_of_three_people_takes_every_route_unless_they_are_one_group(name):
 
 def test_bigram_of_common_words_in_a_shared_text_is_removed():
     pairs = TextPairs([*COMMON, *(("fever mild", f"has cough x{i}") for i in range(3))])
-    bigrams = "\n".join(bag.bigrams for bag in drop_rare_features(BagOfWords(), pairs, 2))
+    bigrams = read_by_teacher(pairs, 2)
     assert "mild_0 fever_0" in bigrams
     assert "fever_0 mild_0" not in bigrams
 
@@ -116,5 +114,5 @@ def test_pairs_of_one_premise_are_held_out_together():
     "pair", [("a cat sat .", "a dog sat !"), ("猫在睡觉", "狗在睡觉"), ("a", "")]
 )
 def test_drawn_terms_are_read_back_as_the_same_terms(pair):
-    (terms,) = pair_terms(TextPairs([pair]))
-    assert pair_terms(TextPairs([split_pair(" ".join(terms))])) == [terms]
+    (terms,) = pair_terms(TextPairs([pair])).to_lists()
+    assert pair_terms(TextPairs([split_pair(" ".join(terms))])).to_lists() == [terms]

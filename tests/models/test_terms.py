@@ -1,20 +1,19 @@
 """The terms of a text, in every script, and what is left of a rare word."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedkd.data.types.text import Texts
+from fedkd.data.types.tokens import Tokens
 from fedkd.generators import Perturbation, TextKind, WordSketch
 from fedkd.generators.texts import list_terms
-from fedkd.models.bow.model import BagOfWords
-from fedkd.models.bow.terms import generalize
-from fedkd.models.training.rare_features import drop_rare_features
+from fedkd.models.bow.terms import generalize, merge_copies
 from fedkd.topics.config import PreprocessingConfig
 from fedkd.topics.data.words import Documents
+from tests.models import ngrams
 
 WORDS = [
     "ஆராய்ச்சியாளர்கள்",  # Tamil, 51 bytes
@@ -49,8 +48,7 @@ def test_word_of_three_people_is_listed_and_learned_in_every_script(word):
 
 
 def read_by_teacher(texts):
-    bags = drop_rare_features(BagOfWords(), Texts(texts), 3)
-    return " ".join(f"{bag.words} {bag.bigrams}" for bag in bags).split()
+    return " ".join(ngrams.read_by_teacher(texts, 3)).split()
 
 
 def counted_in_statistics(texts):
@@ -81,6 +79,26 @@ def test_word_that_exceeds_the_byte_limit_keeps_its_beginning():
     assert kind.encode([word]).nnz == 1
 
 
+def reference_stems(documents, min_people, people):
+    """Generalize words of the characters "abc1" with sets of strings."""
+    users = defaultdict(set)
+    for person, words in zip(people, documents, strict=True):
+        for word in words:
+            users[word].add(person)
+    common = {word for word in users if len(users[word]) >= min_people}
+    mapping = {word: word for word in common}
+    for n in range(8, 1, -1):
+        rare = [w for w in users if w not in mapping and w.isalpha() and len(w) >= n]
+        parts = {w: [w[i : i + n] for i in range(len(w) - n + 1)] for w in rare}
+        votes = Counter(part for w in rare for part in parts[w] for _ in users[w])
+        chosen = {w: max(parts[w], key=lambda p: np.inf if p in common else votes[p]) for w in rare}
+        for word, stem in chosen.items():
+            sharers = set().union(*(users[w] for w in rare if chosen[w] == stem))
+            if stem in common or len(sharers) >= min_people:
+                mapping[word] = stem
+    return mapping
+
+
 @pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(0, 4), st.lists(st.text("abc1", min_size=1, max_size=10)))),
@@ -88,7 +106,10 @@ def test_word_that_exceeds_the_byte_limit_keeps_its_beginning():
 )
 def test_every_remaining_term_is_part_of_its_word_and_has_enough_people(rows, min_people):
     people, documents = [person for person, _ in rows], [words for _, words in rows]
-    mapping = generalize(documents, min_people, people)
+    tokens = Tokens.from_lists(documents)
+    names = generalize(tokens, min_people, people)
+    mapping = {word: name for word, name in zip(tokens.vocabulary, names, strict=True) if name}
+    assert mapping == reference_stems(documents, min_people, merge_copies(tokens, people))
     users = defaultdict(set)
     for person, words in rows:
         for word in filter(mapping.__contains__, words):

@@ -6,8 +6,6 @@ words or bigrams, or if they are equal but for a tag at either end, such as a ti
 they share must be too rare for a coincidence.
 """
 
-from array import array
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import Any
@@ -16,7 +14,8 @@ import numpy as np
 import scipy
 
 from fedkd._utils.arrays import BoolArray, Float64Array, Int64Array
-from fedkd.text import find_words
+from fedkd.data.types.tokens import Tokens
+from fedkd.text import UNSPACED_RUN, WORD, find_words
 
 # Weighted Jaccard similarities. Texts that share 70% of their words have 0.54. The higher values
 # break up chains of texts that each resemble the next.
@@ -76,15 +75,15 @@ def connect(first: Int64Array, second: Int64Array, num_nodes: int) -> Int64Array
 
 def _encode(texts: Sequence[str]) -> tuple[Any, BoolArray]:
     """Return a sparse row of each text's words in their order, and which words have digits."""
-    vocabulary: defaultdict[str, int] = defaultdict(count().__next__)
-    words = array("i")
-    ends = [0]
-    for text in texts:
-        words.extend(map(vocabulary.__getitem__, find_words(text)))
-        ends.append(len(words))
-    parts = np.ones(len(words), bool), np.asarray(words), ends
-    is_number = np.array([any(map(str.isdigit, word)) for word in vocabulary], bool)
-    return scipy.sparse.csr_array(parts, (len(texts), len(vocabulary))), is_number
+    words = Tokens.of(texts)
+    if UNSPACED_RUN.search("".join(words.vocabulary)):  # Its tokens are characters, and not words.
+        words = Tokens.from_lists(map(find_words, texts))
+    else:
+        words = words.keep(np.array([bool(WORD.match(token)) for token in words.vocabulary], bool))
+    parts = np.ones(len(words.ids), bool), words.ids, words.offsets
+    is_number = [not word.isalpha() and any(map(str.isdigit, word)) for word in words.vocabulary]
+    shape = len(texts), len(words.vocabulary)
+    return scipy.sparse.csr_array(parts, shape), np.array(is_number, bool)
 
 
 def _link(words: Any, is_number: BoolArray, similarity: float) -> Int64Array:
@@ -112,13 +111,17 @@ def _bigrams(words: Any) -> Any:
     following = np.roll(words.indices, -1).astype(np.int64)
     following[words.indptr[1:][np.diff(words.indptr) > 0] - 1] = words.shape[1]
     codes = (words.indices.astype(np.int64) * BIGRAM_FACTOR + following) % NUM_BIGRAMS
-    is_used = np.bincount(codes) > 0
-    parts = words.data, is_used.cumsum()[codes] - 1, words.indptr
-    return scipy.sparse.csr_array(parts, (words.shape[0], is_used.sum()))
+    is_used = np.zeros(NUM_BIGRAMS, bool)
+    is_used[codes] = True
+    used = np.flatnonzero(is_used)
+    columns = np.empty(NUM_BIGRAMS, np.int32)
+    columns[used] = np.arange(len(used))
+    parts = words.data, columns.take(codes), words.indptr
+    return scipy.sparse.csr_array(parts, (words.shape[0], len(used)))
 
 
 def _similar_pairs(sets: Any, weights: Float64Array, similarity: float) -> Iterator[Int64Array]:
-    """Yield, for each band of hashes, the texts that resemble the first of their bucket.
+    """Yield the texts that resemble the first of their bucket, in any band of hashes.
 
     The word with the least exponential variate divided by its weight is the same in two texts with
     a probability of their weighted Jaccard similarity (Chum et al., BMVC 2008).
@@ -133,14 +136,19 @@ def _similar_pairs(sets: Any, weights: Float64Array, similarity: float) -> Itera
     sets = sets[rows]
     rng = np.random.default_rng(0)
     hashes = np.empty((2 * NUM_BANDS, len(rows)), np.uint32)
+    divisors, terms = weights.clip(1e-9), sets.indices.astype(np.intp)
     for values in hashes if len(rows) else ():
-        variates = rng.exponential(size=len(weights)) / weights.clip(1e-9)
+        variates = rng.standard_exponential(len(weights)) / divisors
         bits = variates.astype(np.float32).view(np.uint32)  # Positive floats keep their order.
-        values[:] = np.minimum.reduceat(bits[sets.indices], sets.indptr[:-1])
+        values[:] = np.minimum.reduceat(bits.take(terms), sets.indptr[:-1])
+    candidates = []
     for upper, lower in hashes.reshape(NUM_BANDS, 2, len(rows)):
         pairs = _bucket_pairs(upper.astype(np.uint64) << np.uint64(32) | lower)
         num_equal = (hashes[:, pairs[0]] == hashes[:, pairs[1]]).sum(axis=0)
-        pairs = pairs[:, num_equal >= MIN_EQUAL_HASHES]
+        candidates.append((len(rows) * pairs[0] + pairs[1])[num_equal >= MIN_EQUAL_HASHES])
+    codes = np.unique(np.concatenate(candidates))  # Most copies meet in many bands.
+    for start in range(0, len(codes), len(totals)):
+        pairs = np.stack(np.divmod(codes[start : start + len(totals)], len(rows)))
         common = sets[pairs[0]] * sets[pairs[1]]
         shared = common @ weights
         union = totals[rows[pairs]].sum(axis=0) - shared

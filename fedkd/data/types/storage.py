@@ -16,8 +16,9 @@ from typing import IO, Any
 import numpy as np
 
 from fedkd._utils.arrays import AnyArray
+from fedkd._utils.file_access import is_file
 from fedkd._utils.files import atomic_open
-from fedkd._utils.json_lines import read_rows, write_rows
+from fedkd._utils.json_lines import parse_rows, read_rows, write_rows
 from fedkd._utils.mapped_files import MappedFile
 from fedkd.cache.memory import SizedCache
 from fedkd.columns.cells import Coded
@@ -34,6 +35,7 @@ _HEADER_SIZE = 64  # holds the type's name, and keeps the arrays after it aligne
 _MIN_ARROW_BYTES = 2**16  # Python parses a smaller file before Arrow has started its reader.
 _MIN_CACHED_BYTES = 2**20
 _MAX_CACHED_BYTES = 2**27
+_MAX_CACHED_TEXT_BYTES = 2**25  # The parsed rows take about as much again.
 _TABLE_HEADER = b"coded table".ljust(_HEADER_SIZE)
 _ARROW_TYPES = {bool: "bool", int: "int64", float: "float64", str: "string"}
 _WORD = 8  # bytes of the header's length, and the alignment of the arrays
@@ -70,7 +72,7 @@ def write_dataset(
 
 def load_dataset(path: Path, *, missing_ok: bool = False) -> dict[str, Any]:
     """Read the "inputs" and all other columns. With ``missing_ok``, a missing file has no rows."""
-    rows = _read_annotations(path) or read_rows(path, missing_ok=missing_ok)
+    rows = _read_annotations(path) or _read_texts(path, missing_ok=missing_ok)
     binary = path.with_suffix(INPUTS_SUFFIX)
     inputs: Inputs = Texts(rows.get("text", ()))
     if "key" in rows or (not rows and binary.is_file()):
@@ -78,6 +80,25 @@ def load_dataset(path: Path, *, missing_ok: bool = False) -> dict[str, Any]:
         is_coded = buffer[:_HEADER_SIZE] == _TABLE_HEADER
         inputs = _read_table(buffer[_HEADER_SIZE:]) if is_coded else _parse(buffer)
     return {"inputs": inputs} | {name: rows[name] for name in rows if name not in ("text", "key")}
+
+
+def _read_texts(path: Path, *, missing_ok: bool) -> dict[str, list[Any]]:
+    """Call ``read_rows``, or reuse its result for a file with the same contents.
+
+    A client loads its texts several times in every round. If it gets the same strings each time,
+    the caches of their words and features need neither hash nor compare them.
+    """
+    if not is_file(path) or path.stat().st_size > _MAX_CACHED_TEXT_BYTES:
+        return read_rows(path, missing_ok=missing_ok)
+    rows, _ = _cached_rows(path.read_bytes())
+    return {name: values.copy() for name, values in rows.items()}
+
+
+def _parse_with_size(data: bytes) -> tuple[dict[str, list[Any]], int]:
+    return parse_rows(io.TextIOWrapper(io.BytesIO(data), "utf-8")), len(data)
+
+
+_cached_rows = SizedCache(_parse_with_size, lambda result: result[1], _MAX_CACHED_TEXT_BYTES)
 
 
 def _read_annotations(path: Path) -> dict[str, Any] | None:

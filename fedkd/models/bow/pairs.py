@@ -14,19 +14,20 @@ from typing import Any
 import numpy as np
 import scipy
 
+from fedkd._utils.arrays import Int64Array
 from fedkd.data.types.text import TextPairs
-from fedkd.models.bow.ngrams import compare_pair
-from fedkd.models.bow.terms import MIN_STOCK_PHRASE_COPIES
-from fedkd.text import tokenize
+from fedkd.data.types.tokens import Tokens
+from fedkd.models.bow.ngrams import as_documents
+from fedkd.models.bow.terms import MIN_STOCK_PHRASE_COPIES, distinct_pairs, number_groups
 
 
-def pair_terms(pairs: TextPairs) -> list[list[str]]:
+def pair_terms(pairs: TextPairs) -> Tokens:
     """Return each pair's terms. A word that only one of its texts has ends in that text's index.
 
-    >>> [term for term in pair_terms(TextPairs([("a cat", "a dog")]))[0] if term[0] != "_"]
+    >>> [t for t in pair_terms(TextPairs([("a cat", "a dog")])).vocabulary if t[0] != "_"]
     ['cat_0', 'dog_1', 'a']
     """
-    return [compare_pair(*map(tokenize, pair)).split() for pair in pairs]
+    return Tokens.from_lists(map(str.split, as_documents(pairs)))
 
 
 def split_pair(terms: str) -> tuple[str, str]:
@@ -41,13 +42,10 @@ def split_pair(terms: str) -> tuple[str, str]:
     return " ".join(first), " ".join(second)
 
 
-def common_pair_terms(
-    pairs: TextPairs,
-    documents: Sequence[Iterable[str]],
-    min_people: int,
-    people: Sequence[Hashable] = (),
-) -> set[str]:
-    """Return the terms that at least ``min_people`` unlinked sets of pairs have.
+def people_per_pair_term(
+    pairs: TextPairs, documents: Tokens, people: Sequence[Hashable] = ()
+) -> Int64Array:
+    """Count the unlinked sets of pairs that have each term, shape (vocabulary_size,).
 
     Among the pairs with a term, those that share a text or a person are linked, also through a
     chain of others. This protects a name that three hypotheses repeat from their premise, or that
@@ -59,32 +57,33 @@ def common_pair_terms(
     Args:
         pairs: One client's pairs.
         documents: The terms of each pair, or its n-grams with spaces between their terms.
-        min_people: The number of people who must use a term.
         people: Each pair's person. By default, each pair is another person's.
 
     Example:
         >>> pairs = TextPairs([("Ada sang", "she sang"), ("Ada sang", "hush"), ("Bo sang", "sang")])
-        >>> common = common_pair_terms(pairs, pair_terms(pairs), min_people=2)
-        >>> "sang" in common, "ada_0" in common
-        (True, False)
+        >>> terms = pair_terms(pairs)
+        >>> counts = dict(zip(terms.vocabulary, people_per_pair_term(pairs, terms).tolist()))
+        >>> counts["sang"], counts["ada_0"]
+        (2, 1)
     """
     texts, stock = _identify_texts(pairs)
-    stock_terms = {text: _possible_terms(text) for text in stock}
+    terms, rows = distinct_pairs(documents.ids, documents.spread(np.arange(len(pairs))))
     # One graph for all terms. A node is a term with one of its sources: a person or a text.
-    nodes: dict[tuple[str, Hashable], int] = {}
-    edges = []
-    for own, terms, person in zip(texts, documents, people or range(len(pairs)), strict=True):
-        for term in set(terms):
-            author = nodes.setdefault((term, person), len(nodes))
-            for text in own:
-                if text not in stock or not stock_terms[text].isdisjoint(term.split()):
-                    edges.append((author, nodes.setdefault((term, text), len(nodes))))
-    ends = tuple(np.array(edges, np.int64).reshape(-1, 2).T)
-    graph = scipy.sparse.coo_array((np.ones(len(edges)), ends), (len(nodes), len(nodes)))
+    authors = texts.size + number_groups(people, len(pairs))
+    sources = np.column_stack([authors, texts])[rows]
+    for side in sources.T[1:]:
+        is_stock = np.isin(side, list(stock))
+        uses = zip(terms[is_stock].tolist(), side[is_stock].tolist(), strict=True)
+        words = documents.vocabulary
+        is_foreign = [stock[text].isdisjoint(words[term].split()) for term, text in uses]
+        side[is_stock] = np.where(is_foreign, sources[is_stock, 0], side[is_stock])
+    num_sources = 3 * len(pairs) or 1
+    nodes, ends = np.unique(terms[:, None] * num_sources + sources, return_inverse=True)
+    edges = ends[:, 0].repeat(2), ends[:, 1:].ravel()
+    graph = scipy.sparse.coo_array((np.ones(len(edges[0])), edges), (len(nodes), len(nodes)))
     _, labels = scipy.sparse.csgraph.connected_components(graph, directed=False)
-    term_of_component = dict(zip(labels.tolist(), (term for term, _ in nodes), strict=True))
-    counts = Counter(term_of_component.values())
-    return {term for term, count in counts.items() if count >= min_people}
+    term_of_component, _ = distinct_pairs(nodes // num_sources, labels)
+    return np.bincount(term_of_component, minlength=len(documents.vocabulary))
 
 
 def link_pairs(inputs: Any, groups: Sequence[str]) -> Sequence[str]:
@@ -104,9 +103,9 @@ def link_pairs(inputs: Any, groups: Sequence[str]) -> Sequence[str]:
     if len(groups) or not isinstance(inputs, TextPairs):
         return groups
     texts, stock = _identify_texts(inputs)
-    owners: dict[tuple[str, ...], int] = {}
+    owners: dict[int, int] = {}
     people = []
-    for row, own in enumerate(texts):
+    for row, own in enumerate(texts.tolist()):
         linking = [text for text in own if text not in stock]
         person = min(owners.get(text, row) for text in linking) if linking else row
         for text in linking:
@@ -115,15 +114,19 @@ def link_pairs(inputs: Any, groups: Sequence[str]) -> Sequence[str]:
     return people
 
 
-def _identify_texts(pairs: TextPairs) -> tuple[list[set[tuple[str, ...]]], set[tuple[str, ...]]]:
-    """Return the words of each pair's texts, on whichever side they are, and the stock texts."""
+def _identify_texts(pairs: TextPairs) -> tuple[Int64Array, dict[int, set[str]]]:
+    """Number the pairs' texts by their words, on whichever side they are.
 
-    def words(text: str) -> tuple[str, ...]:
-        return tuple(token for token in tokenize(text) if any(map(str.isalnum, token)))
-
-    texts = [set(map(words, pair)) for pair in pairs]
-    copies = Counter(chain.from_iterable(texts))
-    return texts, {text for text, count in copies.items() if count >= MIN_STOCK_PHRASE_COPIES}
+    Returns:
+        The index of each text, shape (num_pairs, 2), and the possible terms of each stock text.
+    """
+    tokens = Tokens.of(chain.from_iterable(pairs))
+    is_word = np.array([any(map(str.isalnum, token)) for token in tokens.vocabulary], bool)
+    words = list(map(tuple, tokens.keep(is_word).to_lists()))
+    texts = number_groups(words, len(words)).reshape(-1, 2)
+    copies = Counter(chain.from_iterable(map(set, texts.tolist())))
+    stock = [text for text, count in copies.items() if count >= MIN_STOCK_PHRASE_COPIES]
+    return texts, {text: _possible_terms(words[text]) for text in stock}
 
 
 def _possible_terms(tokens: Iterable[str]) -> set[str]:

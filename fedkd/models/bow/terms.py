@@ -6,13 +6,16 @@ most one of them. Keeping all of a word's common character n-grams would be more
 server could chain their overlaps, and so spell a name that only one person uses.
 """
 
-from collections import Counter, defaultdict
-from collections.abc import Collection, Container, Hashable, Iterable, Mapping, Sequence
-from itertools import chain, pairwise
+from collections import Counter
+from collections.abc import Container, Hashable, Sequence
+from itertools import compress, count
 
+import numpy as np
 import regex
 
-from fedkd.text import MAX_WORD_BYTES, UNSPACED, UNSPACED_RUN, tokenize
+from fedkd._utils.arrays import BoolArray, Int64Array, IntegerArray
+from fedkd.data.types.tokens import Tokens, slices
+from fedkd.text import MAX_WORD_BYTES, UNSPACED, UNSPACED_RUN
 
 # Only a word of letters has parts. Those of a number or an ID would say nothing about its meaning.
 LETTERS = regex.compile(rf"[\p{{L}}--{UNSPACED}][^\p{{N}}_]*", regex.V1)
@@ -21,28 +24,28 @@ STEM_LENGTHS = range(8, 1, -1)  # in characters, the most specific first
 MIN_STOCK_PHRASE_COPIES = 10
 
 
-def find_terms(text: str) -> list[str]:
-    """Return a text's tokens, and the pairs of characters in scripts without spaces.
+def find_terms(texts: Sequence[str]) -> Tokens:
+    """Return each text's tokens, and the pairs of characters in scripts without spaces.
 
     A token that would not fit into a word list is cut off.
 
-    >>> find_terms("Goal! 足球赛")
-    ['goal', '!', '足', '球', '足球', '赛', '球赛']
+    >>> find_terms(["Goal! 足球赛"]).to_lists()
+    [['goal', '!', '足', '球', '足球', '赛', '球赛']]
     """
-    tokens = tokenize(text)
-    if text.isascii():
-        return [token[:MAX_WORD_BYTES] for token in tokens]
-    terms = []
-    for before, token in pairwise([" ", *tokens]):
-        terms.append(_truncate(token))
-        if not before.isascii() and UNSPACED_RUN.fullmatch(before + token):
-            terms.append(_truncate(before + token))
-    return terms
+    terms = Tokens.of(texts)
+    words = terms.vocabulary
+    is_unspaced = np.array([not w.isascii() and bool(UNSPACED_RUN.fullmatch(w)) for w in words])
+    if is_unspaced.any():
+        is_unspaced = is_unspaced.take(terms.ids)
+        seconds = terms.neighbors()
+        seconds = seconds[is_unspaced[seconds] & is_unspaced[seconds - 1]]
+        pairs = terms.bigrams(seconds, "")
+        ids = np.insert(terms.ids, seconds + 1, len(words) + pairs.ids)
+        terms = Tokens([*words, *pairs.vocabulary], ids, terms.offsets + pairs.offsets)
+    return terms.rename(map(_truncate, terms.vocabulary))
 
 
-def merge_copies(
-    documents: Sequence[Iterable[str]], people: Sequence[Hashable] = ()
-) -> list[Hashable]:
+def merge_copies(documents: Tokens, people: Sequence[Hashable] = ()) -> list[Hashable]:
     """Return each text's person, where all copies of a text are the person of its first copy.
 
     Exports repeat rows, and people resubmit or forward texts. Counted as several people, the copies
@@ -54,47 +57,43 @@ def merge_copies(
         people: Each text's person. By default, each text is another person's.
 
     Example:
-        >>> merge_copies([["call", "ada"], ["call", "bo"], ["call", "ada"]])
+        >>> merge_copies(Tokens.of(["call Ada", "call Bo", "Call  ada"]))
         [0, 1, 0]
     """
-    keys = list(map(tuple, documents))
+    keys = [documents.ids[text].tobytes() for text in slices(documents.offsets)]
     copies = Counter(keys)
-    first: dict[tuple[str, ...], Hashable] = {}
+    first: dict[bytes, Hashable] = {}
     return [
         first.setdefault(key, person) if copies[key] < MIN_STOCK_PHRASE_COPIES else person
         for key, person in zip(keys, people or range(len(keys)), strict=True)
     ]
 
 
-def people_per_term(
-    documents: Sequence[Iterable[str]], groups: Sequence[Hashable] = ()
-) -> Counter[str]:
-    """Count the people whose documents have each term. By default, each document is a person's.
+def people_per_term(documents: Tokens, groups: Sequence[Hashable] = ()) -> Int64Array:
+    """Count the people whose documents have each term, shape (vocabulary_size,).
 
-    >>> people_per_term([["a", "a"], ["a"], ["a"]], groups=["ann", "ann", "bo"])
-    Counter({'a': 2})
+    By default, each document is another person's.
+
+    >>> people_per_term(Tokens.of(["a a b", "a", "a"]), groups=["ann", "ann", "bo"]).tolist()
+    [2, 1]
     """
-    by_person: dict[Hashable, set[str]] = defaultdict(set)
-    for person, terms in zip(groups or range(len(documents)), documents, strict=True):
-        by_person[person].update(terms)
-    return Counter(chain.from_iterable(by_person.values()))
+    terms, _ = _find_uses(documents, groups)
+    return np.bincount(terms, minlength=len(documents.vocabulary))
 
 
 def common_terms(
-    documents: Sequence[Collection[str]], min_frequency: int, groups: Sequence[Hashable] = ()
+    documents: Tokens, min_frequency: int, groups: Sequence[Hashable] = ()
 ) -> set[str]:
     """Return the terms in the documents of at least ``min_frequency`` people.
 
-    >>> common_terms([["a", "b"], ["b", "c"], ["c"]], 2, groups=["ann", "ann", "bo"])
+    >>> common_terms(Tokens.of(["a b", "b c", "c"]), 2, groups=["ann", "ann", "bo"])
     {'c'}
     """
-    counts = people_per_term(documents, groups)
-    return {term for term, count in counts.items() if count >= min_frequency}
+    is_common = people_per_term(documents, groups) >= min_frequency
+    return set(compress(documents.vocabulary, is_common.tolist()))
 
 
-def generalize(
-    documents: Sequence[Collection[str]], min_people: int, people: Sequence[Hashable] = ()
-) -> dict[str, str]:
+def generalize(documents: Tokens, min_people: int, people: Sequence[Hashable] = ()) -> list[str]:
     """Map each term to itself if enough people use it, and a rarer word to a stem that they share.
 
     A stem is any part of a word, since languages inflect at either end. The longest ones are tried
@@ -106,23 +105,39 @@ def generalize(
         people: Each text's person, as in :func:`merge_copies`.
 
     Returns:
-        What each term becomes. One that is too rare, and has no shared stem, is missing.
+        What each term of the vocabulary becomes: "" if it is too rare, and has no shared stem.
 
     Example:
-        >>> generalize([["card", "declined"], ["card", "declining", "ada"]], min_people=2)
-        {'card': 'card', 'declined': 'declin', 'declining': 'declin'}
+        >>> generalize(Tokens.of(["card declined", "card declining Ada"]), min_people=2)
+        ['card', 'declin', 'declin', '']
     """
-    users: dict[str, set[Hashable]] = defaultdict(set)
-    for person, terms in zip(merge_copies(documents, people), documents, strict=True):
-        for term in terms:
-            users[term].add(person)
-    common = {term: term for term, own in users.items() if len(own) >= min_people}
-    stems: dict[str, str] = {}
-    rare = {w: own for w, own in users.items() if w not in common and LETTERS.fullmatch(w)}
+    words = documents.vocabulary
+    terms, users = _find_uses(documents, merge_copies(documents, people))
+    num_users = np.bincount(terms, minlength=len(words))
+    is_common = num_users >= min_people
+    names = [word if kept else "" for word, kept in zip(words, is_common.tolist(), strict=True)]
+    is_pending = ~is_common
+    is_pending[is_pending] = [bool(LETTERS.fullmatch(w)) for w in compress(words, ~is_common)]
+    if not is_pending.any():
+        return names
+    parts = _Parts(words, is_pending | is_common)
     for length in STEM_LENGTHS:
-        stems |= _shared_stems(rare, length, min_people, common)
-        rare = {word: own for word, own in rare.items() if word not in stems}
-    return common | stems
+        is_needed = is_pending[terms]
+        terms, users = terms[is_needed], users[is_needed]
+        is_known = parts.mark_whole(is_common, length)
+        choosers, stems, starts = parts.choose(is_pending, length, num_users, is_known)
+        # Count only the people who chose a stem. If others merely have it inside their words, its
+        # presence in a list would be due to one person.
+        stem_of_word = np.full(len(words), -1)
+        stem_of_word[choosers] = stems
+        has_stem = stem_of_word[terms] >= 0
+        chosen, _ = distinct_pairs(stem_of_word[terms[has_stem]], users[has_stem])
+        is_shared = is_known | (np.bincount(chosen, minlength=len(is_known)) >= min_people)
+        choosers, starts = choosers[is_shared[stems]], starts[is_shared[stems]]
+        is_pending[choosers] = False
+        for word, start in zip(choosers.tolist(), starts.tolist(), strict=True):
+            names[word] = words[word][start : start + length]
+    return names
 
 
 def match_term(term: str, vocabulary: Container[str]) -> str:
@@ -138,30 +153,85 @@ def match_term(term: str, vocabulary: Container[str]) -> str:
     return next(filter(vocabulary.__contains__, stems), "")
 
 
-def _shared_stems(
-    rare: Mapping[str, set[Hashable]], length: int, min_people: int, common: Container[str]
-) -> dict[str, str]:
-    """Give as many rare words as possible a stem of this length that enough people end up with.
+def distinct_pairs(first: IntegerArray, second: IntegerArray) -> tuple[Int64Array, Int64Array]:
+    """Sort pairs of indices, and drop repeats. Both arrays have shape (num_pairs,)."""
+    bits = int(second.max(initial=0)).bit_length()
+    codes = first.astype(np.int64) << bits | second
+    codes.sort()
+    codes = codes[np.diff(codes, prepend=-1) > 0]
+    return codes >> bits, codes & (2**bits - 1)
+
+
+def number_groups(groups: Sequence[Hashable], num_texts: int) -> Int64Array:
+    """Return the index of the last text in each text's group, shape (num_texts,).
+
+    Without ``groups``, each text is alone.
+    """
+    if not len(groups):
+        return np.arange(num_texts)
+    index = dict(zip(groups, count()))
+    return np.array([index[group] for group in groups], np.int64)
+
+
+def _find_uses(documents: Tokens, groups: Sequence[Hashable]) -> tuple[Int64Array, Int64Array]:
+    """Return the distinct pairs of a term and a person who uses it, as two arrays of indices."""
+    return distinct_pairs(documents.ids, documents.spread(number_groups(groups, len(documents))))
+
+
+class _Parts:
+    """Numbers the parts of some words, so that equal ones of the same length have the same ID.
 
     Args:
-        rare: The people who use each word.
-        length: The number of characters in a stem.
-        min_people: The number of people who must share it.
-        common: The words that enough people use as they are, and that may be stems too.
+        words: A vocabulary.
+        is_split: Which words are needed, shape (vocabulary_size,).
     """
-    candidates = {w: own for w in rare if len(w) >= length and (own := _parts(w, length))}
-    votes = Counter(chain.from_iterable(own * len(rare[w]) for w, own in candidates.items()))
-    chosen = {}
-    users: dict[str, set[Hashable]] = defaultdict(set)
-    for word, own in candidates.items():
-        known = next(filter(common.__contains__, own), "")
-        chosen[word] = known or max(own, key=votes.__getitem__)
-        users[chosen[word]] |= rare[word]
-    # Count only the people who chose a stem. If others merely have it inside their words, its
-    # presence in a list would be due to one person.
-    return {
-        w: stem for w, stem in chosen.items() if stem in common or len(users[stem]) >= min_people
-    }
+
+    def __init__(self, words: Sequence[str], is_split: BoolArray) -> None:
+        heads = [word[:MAX_LETTERS] for word in compress(words, is_split.tolist())]
+        letters = np.frombuffer("".join(heads).encode("utf-32-le", "surrogatepass"), "<u4")
+        sizes = np.array(list(map(len, heads)))
+        # Each array has a value for each character of all these words.
+        self._word = np.flatnonzero(is_split).repeat(sizes)
+        self._start = np.arange(len(letters)) - (sizes.cumsum() - sizes).repeat(sizes)
+        self._rest = sizes.repeat(sizes) - self._start
+        self._is_letter = np.strings.isalpha(letters.view("<U1"))
+        self._ids = {1: letters.astype(np.int64)}  # of the part that starts there, by its length
+        for length in range(2, max(STEM_LENGTHS) + 1):
+            starts = np.flatnonzero(self._rest >= length)
+            codes = self._ids[length - 1][starts] << 32 | letters[starts + length - 1]
+            self._ids[length] = np.zeros(len(letters), np.int64)
+            self._ids[length][starts] = np.unique(codes, return_inverse=True)[1]
+
+    def mark_whole(self, is_listed: BoolArray, length: int) -> BoolArray:
+        """Return for each ID of this length whether its part is one of the listed words."""
+        is_whole = (self._start == 0) & (self._rest == length) & is_listed[self._word]
+        marks = np.zeros(len(is_whole), bool)
+        marks[self._ids[length][is_whole]] = True
+        return marks
+
+    def choose(
+        self, is_pending: BoolArray, length: int, num_users: Int64Array, is_known: BoolArray
+    ) -> tuple[Int64Array, Int64Array, Int64Array]:
+        """Let each word choose its first known part, or else the one with the most votes.
+
+        Args:
+            is_pending: Which words choose, shape (vocabulary_size,).
+            length: The number of characters in a part. It must start with a letter.
+            num_users: Each word's votes for each of its parts, shape (vocabulary_size,).
+            is_known: The result of :meth:`mark_whole`.
+
+        Returns:
+            The words that have such a part, the ID of each one's choice, and where it starts.
+        """
+        places = np.flatnonzero((self._rest >= length) & self._is_letter & is_pending[self._word])
+        words, ids = self._word[places], self._ids[length][places]
+        votes = np.bincount(ids, num_users[words])[ids].astype(np.int64)
+        votes[is_known[ids]] = votes.max(initial=0) + 1
+        scores = votes * MAX_LETTERS - self._start[places]  # The first part wins a tie.
+        best = np.zeros(len(is_pending), np.int64)
+        np.maximum.at(best, words, scores)
+        is_best = scores == best[words]
+        return words[is_best], ids[is_best], self._start[places[is_best]]
 
 
 def _parts(word: str, length: int) -> list[str]:

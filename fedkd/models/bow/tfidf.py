@@ -13,14 +13,7 @@ import scipy
 from fedkd._utils.arrays import Float32Array, Int32Array, Int64Array
 from fedkd._utils.model_records import corrupt_model_error
 from fedkd.cache.memory import SizedCache
-from fedkd.models.bow.ngrams import (
-    MAX_CACHED_NGRAMS,
-    NUM_RANGES,
-    as_documents,
-    count_blocks,
-    count_ngrams,
-    word_buckets,
-)
+from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, NUM_RANGES, NgramCounts, count_ngrams
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -124,43 +117,50 @@ class TfIdf:
         The weight is (ln((1 + n)/(1 + df)) + 1)^1.5. The exponent boosts rare words, which SGD
         learns slowly. The other n-grams are many, so their weights are halved.
         """
-        texts = as_documents(texts)
-        seen, frequency = np.unique(count_ngrams(texts, num_features).indices, return_counts=True)
-        if not len(seen):
-            seen = np.zeros(1, np.int32)
-            frequency = np.zeros(1, np.intp)
-        is_word = np.isin(seen, word_buckets(texts, num_features), kind="table")
+        frequency = np.zeros(NUM_RANGES * num_features, np.int32)
+        is_word = np.zeros(len(frequency), bool)
+        for block in count_ngrams(texts, num_features):
+            buckets = block.buckets
+            np.add.at(frequency, buckets, np.int32(1))
+            is_word[buckets[block.is_word]] = True
+        seen = np.flatnonzero(is_word | (frequency > 1))
+        if not frequency.any():
+            seen = np.zeros(1, np.intp)  # a placeholder for empty texts
+        frequency, is_word = frequency[seen], is_word[seen]
         idf = (np.log((1 + len(texts)) / (1 + frequency)) + 1) ** IDF_POWER
         idf[~is_word] *= NGRAM_WEIGHT
-        keep = is_word | (frequency != 1)  # A frequency of 0 is the placeholder for empty texts.
-        buckets = seen[keep]
-        idf = idf[keep]
-        return cls(num_features, buckets.astype(np.int32), idf.astype(np.float32))
+        return cls(num_features, seen.astype(np.int32), idf.astype(np.float32))
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:
         """Return TF-IDF features, which must not be modified. Unknown n-grams are ignored."""
-        return _cached_transform(self, tuple(as_documents(texts)))
+        return _cached_transform(self, tuple(texts))
 
 
-def _transform(tfidf: TfIdf, documents: Sequence[str]) -> SparseInputs:
-    blocks = [_weigh(tfidf, counts) for counts in count_blocks(documents, tfidf.num_features)]
-    return SparseInputs(scipy.sparse.vstack(blocks, format="csr") if blocks[1:] else blocks[0])
+def _transform(tfidf: TfIdf, samples: Sequence[str]) -> SparseInputs:
+    blocks = count_ngrams(samples, tfidf.num_features) if samples else [NgramCounts([])]
+    parts = zip(*(_weigh(tfidf, counts) for counts in blocks), strict=True)
+    values, columns, sizes = map(np.concatenate, parts)
+    arrays = values, columns, np.concatenate([[0], sizes.cumsum()])
+    return SparseInputs(scipy.sparse.csr_matrix(arrays, (len(sizes), len(tfidf.buckets))))
 
 
-def _weigh(tfidf: TfIdf, counts: scipy.sparse.csr_matrix) -> scipy.sparse.csr_matrix:
-    """Compute (1 + ln tf) · idf for the n-grams that have a column, and L2-normalize each row."""
-    columns = _column_numbers(tfidf).take(counts.indices)
-    known = np.flatnonzero(columns > 0)
+def _weigh(tfidf: TfIdf, counts: NgramCounts) -> tuple[Float32Array, Int32Array, Int64Array]:
+    """Compute (1 + ln tf) · idf for the n-grams that have a column, and L2-normalize each row.
+
+    Returns:
+        The values and their columns, both of shape (num_nonzeros,), and each text's number of them.
+    """
+    columns = _column_numbers(tfidf).take(counts.buckets)
+    (known,) = (columns > 0).nonzero()
     columns = columns.take(known) - 1
-    offsets = np.searchsorted(known, counts.indptr)
-    sizes = np.diff(offsets)
-    values = np.log(counts.data.take(known))
+    offsets = known.searchsorted(counts.offsets)
+    sizes = offsets[1:] - offsets[:-1]
+    values = np.log(counts.counts.take(known))
     values += 1
     values *= tfidf.idf.take(columns)
-    norms = np.sqrt(np.add.reduceat(values * values, offsets[:-1][sizes > 0]))
-    values /= norms.repeat(sizes[sizes > 0])
-    shape = len(sizes), len(tfidf.buckets)
-    return scipy.sparse.csr_matrix((values.astype(np.float32), columns, offsets), shape=shape)
+    (rows,) = sizes.nonzero()
+    values /= np.sqrt(np.add.reduceat(values * values, offsets[rows])).repeat(sizes[rows])
+    return values.astype(np.float32), columns, sizes
 
 
 @lru_cache(maxsize=2)

@@ -12,8 +12,9 @@ from typing import Any, Self
 from fedkd.cache.memory import SizedCache
 from fedkd.data.boilerplate import report_boilerplate, separate_boilerplate
 from fedkd.data.samples import format_truncated
+from fedkd.data.types.tokens import Tokens
 from fedkd.errors import Notice
-from fedkd.models.bow.terms import common_terms, merge_copies
+from fedkd.models.bow.terms import common_terms, merge_copies, people_per_term
 from fedkd.models.coverage.suggestion import MULTILINGUAL
 from fedkd.text import HTML_TAG, find_words, html_to_text
 from fedkd.topics.config import PreprocessingConfig
@@ -78,13 +79,13 @@ class Documents:
 
     def frequencies(self, min_people: int = 1) -> dict[str, int]:
         """Return the number of documents with each word that at least ``min_people`` have used."""
-        common = common_terms(self.words, min_people, self.people)
-        counts = Counter(chain.from_iterable(map(set, self.words)))
-        return {word: counts[word] for word in sorted(common)}
+        words = Tokens.from_lists(self.words)
+        common = words.keep(people_per_term(words, self.people) >= min_people)
+        return dict(sorted(zip(common.vocabulary, people_per_term(common).tolist(), strict=True)))
 
     def without_rare_words(self, min_people: int) -> Self:
         """Return the documents without the words that fewer than ``min_people`` have used."""
-        common = common_terms(self.words, min_people, self.people)
+        common = common_terms(Tokens.from_lists(self.words), min_people, self.people)
         words = [[word for word in row if word in common] for row in self.words]
         return type(self)(self.texts, words, self.people)
 
@@ -112,7 +113,7 @@ def _read_documents(
         words.append(split(content) if isinstance(item, str) else item[1].split())
     boilerplate = tuple(text.boilerplate for text in separated)
     token_counts = {token: count for token, count in counts.items() if _is_word(token, 1)}
-    authors = tuple(map(str, merge_copies(words, people)))
+    authors = tuple(map(str, merge_copies(Tokens.from_lists(words), people)))
     return Documents(texts, words, authors, boilerplate, token_counts)
 
 
