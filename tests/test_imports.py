@@ -130,3 +130,17 @@ site = texts, ["good", "bad"] * 30
 fedkd.fit([site, site], overrides={"algorithm.rounds": 2}).student.predict(["a good one"])
 """
     assert not modules_loaded(tmp_path, code) & {"sklearn", "huggingface_hub"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_plugin", [False, True])
+def test_a_run_on_texts_imports_no_pandas_and_keeps_a_plugins_files(tmp_path, has_plugin):
+    make_rows("text").to_csv(tmp_path / "mine.csv", index=False)
+    plugin = "log = open('log.txt', 'w')\nlog.write('unflushed')\ndef cycle(): pass\n"
+    (tmp_path / "plugin.py").write_text(plugin)
+    settings = "data.source = 'mine.csv'\nclients.count = 2\nalgorithm.rounds = 1\nrun.n_jobs = 1"
+    plugins = ["plugin.py"] if has_plugin else []
+    (tmp_path / "mine.toml").write_text(f"name = 'mine'\nplugins = {plugins}\n{settings}")
+    loaded = modules_loaded(tmp_path, COMMAND, "run", "mine.toml")
+    assert loaded & (LARGE | {"pandas"}) == {"torch", "flwr"}
+    assert not has_plugin or (tmp_path / "log.txt").read_text() == "unflushed"

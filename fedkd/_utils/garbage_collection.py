@@ -1,10 +1,11 @@
 """Make the garbage collector run less often.
 
 With Python's defaults, a short process spends a third of its time scanning the long-lived objects
-of PyTorch and scikit-learn during their import. The last collection, at exit, always runs, because
-it flushes the files that the user's code has left open.
+of PyTorch and scikit-learn during their import. The last collection, at exit, takes another
+second, and only serves to flush the files that the user's code has left open.
 """
 
+import atexit
 import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,11 @@ ALLOCATIONS_PER_SCAN = 50_000
 def tune_gc() -> None:
     """Tune a process that fedkd owns. Call this in entry points only, before importing PyTorch."""
     gc.set_threshold(ALLOCATIONS_PER_SCAN)
+
+
+def skip_last_collection() -> None:
+    """Exit quickly from a process that fedkd owns, and in which none of the user's code runs."""
+    atexit.register(gc.freeze)
 
 
 @contextmanager

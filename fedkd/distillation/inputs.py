@@ -5,7 +5,6 @@ from datetime import date
 from typing import Any
 
 import numpy as np
-import pandas as pd
 from torch import Tensor, from_numpy
 
 from fedkd._utils.array_checks import as_array
@@ -78,6 +77,8 @@ def read_inputs(data: Any, columns: Sequence[str], key: str) -> Any:
 
 def read_labels(y: Any) -> AnyArray:
     """Return labels as an object array, with intervals and dates as the names of their classes."""
+    import pandas as pd  # noqa: PLC0415  # slow import
+
     labels = np.array(from_tensor(y), object)
     for index, label in np.ndenumerate(labels):
         if isinstance(label, pd.Interval | pd.Period | date):
@@ -226,6 +227,8 @@ def typed_samples(data: Any, inputs: Any, column: str | Sequence[str]) -> Any:
 
     Two strings per sample are a pair of texts, unless the default ``column`` found a table.
     """
+    import pandas as pd  # noqa: PLC0415  # slow import
+
     is_inferred = _as_columns(column) == ["text"] and isinstance(data, pd.DataFrame)
     if is_inferred and is_pair(inputs[0]) and _infer_roles(data).input_type == "table":
         return data.astype("category")

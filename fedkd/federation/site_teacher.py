@@ -12,7 +12,6 @@ from fedkd.federation.client_config import ClientConfig
 from fedkd.federation.run_directory import NESTING_FILE
 from fedkd.models import parse_teacher
 from fedkd.models.teachers.base import PretrainedTeacher
-from fedkd.models.teachers.site import load_site_teacher
 
 
 def site_nesting(folder: Path, config: ClientConfig) -> Int64Array:
@@ -36,6 +35,8 @@ def site_teacher(
     teacher = parse_teacher(config.teacher, "teacher")
     if not isinstance(teacher, PretrainedTeacher):
         return None
+    from fedkd.models.teachers.site import load_site_teacher  # noqa: PLC0415  # imports pandas
+
     version = config.code_version
     if version is None and cache_dir and not teacher.is_local:
         version = digest([str(folder.parent), list(teacher.files())])

@@ -166,10 +166,10 @@ def estimate_marginals(
     for cells, span in zip(columns, spans, strict=True):
         regular = span.start + np.flatnonzero(~is_special[span])
         found = _discoveries(p_values[regular], FALSE_DISCOVERY_RATE)
-        if isinstance(
-            cells, NumericBins
-        ):  # The next bin has the tail, and noise there does no harm.
-            found = scipy.ndimage.binary_dilation(found)
+        # The next bin has the tail, and noise there does no harm.
+        if isinstance(cells, NumericBins):
+            padded = np.pad(found, 1)
+            found = padded[:-2] | found | padded[2:]
         resolved[regular] = found
     shrunk = histograms.copy()
     shrunk[:, resolved] = _shrink_classes(histograms[:, resolved], counts, noise)

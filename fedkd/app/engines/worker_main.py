@@ -23,11 +23,8 @@ _PRELOADED = (
     "fedkd.models.tabular.mlp",
     "fedkd.models.tabular.mlp_classifier",
     "fedkd.models.tabular.network",
-    "fedkd.models.tabular.estimator",
     "fedkd.models.bow.model",
     "fedkd.models.bow.network",
-    "sklearn.ensemble",
-    "sklearn.linear_model",
 )
 
 

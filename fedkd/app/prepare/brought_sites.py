@@ -38,8 +38,6 @@ def bind_sites(
         FedkdError: If a teacher cannot predict the transfer set.
     """
     brought = {i: t for i, t in enumerate(teachers) if isinstance(t, PretrainedTeacher)}
-    if not brought:
-        return {}, []
     check_cycles((teacher.label_map for teacher in brought.values()), "teacher.label_map")
     tables = _Tables(scenario, federation, known_spellings(brought.values()))
     shared = _answers(scenario)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, TypeGuard
 
 from fedkd._utils.user_code import short_name
 from fedkd.aggregation.weights import WEIGHTINGS
-from fedkd.app.prepare.brought_sites import bind_sites
 from fedkd.app.prepare.coverage_check import check_federation
 from fedkd.app.prepare.fairness import keep_fair_tests
 from fedkd.app.prepare.folds import assign_client_folds
@@ -80,12 +79,12 @@ from fedkd.models.teachers.base import (
     longest_samples,
     model_errors,
 )
-from fedkd.models.teachers.site import BroughtSite
 from fedkd.students.label_spaces import build_label_spaces
 from fedkd.transport.ground_cost import LabelSpace
 
 if TYPE_CHECKING:
     from fedkd.models.modules.model import ModuleModel
+    from fedkd.models.teachers.site import BroughtSite
 
 
 @dataclass(frozen=True)
@@ -566,5 +565,9 @@ def _check_pretrained(
             key="teacher.num_train_samples",
         )
     notes = check_pretrained_clients(scenario, federation, teachers)
+    if not pretrained:
+        return {}, [*notes]
+    from fedkd.app.prepare.brought_sites import bind_sites  # noqa: PLC0415  # imports pandas
+
     sites, found = bind_sites(scenario, federation, teachers)
     return sites, [*notes, *found]

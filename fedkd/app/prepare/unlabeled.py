@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from typing import Any
 
-from fedkd.app.prepare.brought_sites import without_sites
 from fedkd.app.scenario.config import Scenario
 from fedkd.data.class_overlap import as_inline_table, find_lookalikes, unite_classes
 from fedkd.data.class_table import NO_CLASSES, are_placeholders
@@ -50,6 +49,8 @@ def build_unlabeled_federation(scenario: Scenario, seed: int) -> FederatedData:
                 "Use a pretrained teacher such as 'frozen', or deploy (`run.backend = 'remote'`)."
             )
             raise ScenarioError(message, key="teacher.model", value=teacher.model, hint=hint)
+    from fedkd.app.prepare.brought_sites import without_sites  # noqa: PLC0415  # imports pandas
+
     transfer, warnings = load_transfer_set(data, seed)
     classes = scenario.labels.keep or _infer_classes(
         without_sites(scenario, teachers, transfer), transfer.inputs

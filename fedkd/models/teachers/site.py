@@ -18,12 +18,9 @@ from fedkd.data.schema.categories import category_name
 from fedkd.data.types.base import Inputs
 from fedkd.data.types.table import TableRows
 from fedkd.models.tabular.user_rows import Layout, RowFormat
-from fedkd.models.teachers.base import PretrainedTeacher
+from fedkd.models.teachers.base import ORIGINALS_FILE, SITE_FILE, PretrainedTeacher
 from fedkd.models.teachers.fitted_categories import known_categories
 from fedkd.models.teachers.originals import Originals, SiteSamples
-
-SITE_FILE = "site.json"
-ORIGINALS_FILE = "originals.arrow"  # at a client, and beside the transfer set
 
 
 @dataclass(frozen=True)
