@@ -79,7 +79,8 @@ def _encode(texts: Sequence[str]) -> tuple[Any, BoolArray]:
     if UNSPACED_RUN.search("".join(words.vocabulary)):  # Its tokens are characters, and not words.
         words = Tokens.from_lists(map(find_words, texts))
     else:
-        words = words.keep(np.array([bool(WORD.match(token)) for token in words.vocabulary], bool))
+        is_word = [(t.isascii() and t.isalnum()) or bool(WORD.match(t)) for t in words.vocabulary]
+        words = words.keep(np.array(is_word, bool))
     parts = np.ones(len(words.ids), bool), words.ids, words.offsets
     is_number = [not word.isalpha() and any(map(str.isdigit, word)) for word in words.vocabulary]
     shape = len(texts), len(words.vocabulary)
@@ -132,12 +133,16 @@ def _similar_pairs(sets: Any, weights: Float64Array, similarity: float) -> Itera
     totals = sets @ weights
     # A term's weight is the surprisal of finding it in a text, and there are about n² pairs.
     min_surprisal = 2 * np.log(len(totals))
-    rows = np.flatnonzero(totals >= min_surprisal)
+    # Many texts have too many terms that no other has, and need no hashes.
+    shareable = sets @ (weights * (np.bincount(sets.indices, minlength=len(weights)) > 1))
+    rows = np.flatnonzero((shareable >= min_surprisal) & (shareable >= similarity * totals))
+    if len(rows) < 2:
+        return
     sets = sets[rows]
     rng = np.random.default_rng(0)
     hashes = np.empty((2 * NUM_BANDS, len(rows)), np.uint32)
     divisors, terms = weights.clip(1e-9), sets.indices.astype(np.intp)
-    for values in hashes if len(rows) else ():
+    for values in hashes:
         variates = rng.standard_exponential(len(weights)) / divisors
         bits = variates.astype(np.float32).view(np.uint32)  # Positive floats keep their order.
         values[:] = np.minimum.reduceat(bits.take(terms), sets.indptr[:-1])

@@ -5,6 +5,7 @@ this module: every :class:`Tokens` numbers its own words by their first occurren
 has no word of any other text, and does not depend on what the process has seen before.
 """
 
+import struct
 import threading
 from array import array
 from collections import defaultdict
@@ -139,6 +140,12 @@ def recall_tokens(text: str) -> list[str]:
     return tokenize(text) if are_caches_bypassed() else _TOKENIZER.recall(text)
 
 
+def pack(numbers: Iterable[int]) -> bytes:
+    """Return the bytes of int32 values, which are the fastest to join. ``array`` is slower."""
+    values = tuple(numbers)
+    return struct.pack(f"{len(values)}i", *values)
+
+
 def slices(offsets: IntegerArray) -> Iterable[slice]:
     """Return the ranges between consecutive ``offsets``, which have shape (num_ranges + 1,)."""
     bounds = offsets.tolist()
@@ -189,8 +196,7 @@ class _Tokenizer:
     def _encode(self, text: str) -> bytes:
         ids = self._texts.get(text)
         if ids is None:
-            numbers = list(map(self._vocabulary.__getitem__, tokenize(text)))
-            ids = self._texts[text] = array("i", numbers).tobytes()
+            ids = self._texts[text] = pack(map(self._vocabulary.__getitem__, tokenize(text)))
             self._num_characters += len(text) + _ENTRY_CHARACTERS
         return ids
 

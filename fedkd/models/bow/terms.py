@@ -24,6 +24,11 @@ STEM_LENGTHS = range(8, 1, -1)  # in characters, the most specific first
 MIN_STOCK_PHRASE_COPIES = 10
 
 
+def is_of_letters(token: str) -> bool:
+    """Return whether a token matches ``LETTERS``. Most do not need the slow pattern."""
+    return (token.isascii() and token.isalpha()) or LETTERS.fullmatch(token) is not None
+
+
 def find_terms(texts: Sequence[str]) -> Tokens:
     """Return each text's tokens, and the pairs of characters in scripts without spaces.
 
@@ -117,7 +122,7 @@ def generalize(documents: Tokens, min_people: int, people: Sequence[Hashable] = 
     is_common = num_users >= min_people
     names = [word if kept else "" for word, kept in zip(words, is_common.tolist(), strict=True)]
     is_pending = ~is_common
-    is_pending[is_pending] = [bool(LETTERS.fullmatch(w)) for w in compress(words, ~is_common)]
+    is_pending[is_pending] = list(map(is_of_letters, compress(words, is_pending.tolist())))
     if not is_pending.any():
         return names
     parts = _Parts(words, is_pending | is_common)
@@ -148,7 +153,7 @@ def match_term(term: str, vocabulary: Container[str]) -> str:
     """
     if _truncate(term) in vocabulary:
         return _truncate(term)
-    lengths = STEM_LENGTHS if LETTERS.fullmatch(term) else ()
+    lengths = STEM_LENGTHS if is_of_letters(term) else ()
     stems = (stem for length in lengths for stem in _parts(term, length))
     return next(filter(vocabulary.__contains__, stems), "")
 
