@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from sklearn.feature_extraction.text import HashingVectorizer
 
-from fedkd.cache.memory import bypass_memory_caches
+from fedkd.cache.memory import SizedStore, bypass_memory_caches
 from fedkd.data.split.near_copies import group_near_copies
 from fedkd.data.types import tokens
 from fedkd.data.types.text import Texts
@@ -61,6 +61,17 @@ def test_each_text_is_tokenized_once_for_all_readers_and_folds(monkeypatch):
         drop_rare_features(BagOfWords(), fold, 2)
         TfIdf.fit(fold, 997).transform(fold)
     assert tuple(sorted(call.args[0] for call in spy.call_args_list)) == texts
+
+
+def test_corpus_that_exceeds_the_cache_is_counted_once_for_training(monkeypatch):
+    texts = [f"large corpus {index}" for index in range(5)]
+    monkeypatch.setattr(ngrams, "_bags", SizedStore(lambda bag: 1, max_size=1))
+    monkeypatch.setattr("fedkd.models.bow.tfidf.MAX_CACHED_COUNTS", 1)
+    monkeypatch.setattr(ngrams, "recall_tokens", spy := Mock(side_effect=ngrams.recall_tokens))
+    tfidf = TfIdf.fit(texts, 997)
+    features = tfidf.transform(texts).matrix
+    assert spy.call_count == len(texts)
+    assert (tfidf.transform(texts[::-1]).matrix[::-1] != features).nnz == 0
 
 
 def test_bags_of_another_model_are_refused():

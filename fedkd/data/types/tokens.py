@@ -1,6 +1,6 @@
 """Texts as arrays of token IDs, which near copies, statistics, rare words and features all read.
 
-A process splits each text once, and remembers its IDs in a bounded table. Those IDs never leave
+A process remembers the IDs of the texts that it has split, in a bounded table. They never leave
 this module: every :class:`Tokens` numbers its own words by their first occurrence. It therefore
 has no word of any other text, and does not depend on what the process has seen before.
 """

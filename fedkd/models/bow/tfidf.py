@@ -1,7 +1,7 @@
 """Sparse TF-IDF features of the hashed n-grams of :mod:`fedkd.models.bow.ngrams`."""
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 from pathlib import Path
@@ -12,8 +12,15 @@ import scipy
 
 from fedkd._utils.arrays import Float32Array, Int32Array, Int64Array
 from fedkd._utils.model_records import corrupt_model_error
-from fedkd.cache.memory import SizedCache
-from fedkd.models.bow.ngrams import MAX_CACHED_NGRAMS, NUM_RANGES, NgramCounts, count_ngrams
+from fedkd.cache.memory import SizedStore
+from fedkd.models.bow.ngrams import (
+    ENTRY_NGRAMS,
+    MAX_CACHED_COUNTS,
+    MAX_CACHED_NGRAMS,
+    NUM_RANGES,
+    NgramCounts,
+    count_ngrams,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -119,26 +126,36 @@ class TfIdf:
         """
         frequency = np.zeros(NUM_RANGES * num_features, np.int32)
         is_word = np.zeros(len(frequency), bool)
-        for block in count_ngrams(texts, num_features):
+        blocks = list(count_ngrams(texts, num_features))
+        for block in blocks:
             buckets = block.buckets
             np.add.at(frequency, buckets, np.int32(1))
             is_word[buckets[block.is_word]] = True
         seen = np.flatnonzero(is_word | (frequency > 1))
-        if not frequency.any():
+        is_large = frequency.sum() + ENTRY_NGRAMS * len(texts) > MAX_CACHED_COUNTS
+        if not len(seen):
             seen = np.zeros(1, np.intp)  # a placeholder for empty texts
         frequency, is_word = frequency[seen], is_word[seen]
         idf = (np.log((1 + len(texts)) / (1 + frequency)) + 1) ** IDF_POWER
         idf[~is_word] *= NGRAM_WEIGHT
-        return cls(num_features, seen.astype(np.int32), idf.astype(np.float32))
+        tfidf = cls(num_features, seen.astype(np.int32), idf.astype(np.float32))
+        if is_large:  # Training transforms these texts next, which would count them again.
+            _features.update({(tfidf, tuple(texts)): _transform(tfidf, blocks)})
+        return tfidf
 
     def transform(self, texts: Sequence[str]) -> SparseInputs:
         """Return TF-IDF features, which must not be modified. Unknown n-grams are ignored."""
-        return _cached_transform(self, tuple(texts))
+        key = self, tuple(texts)
+        for features in _features.look_up([key]).values():
+            return features
+        features = _transform(self, count_ngrams(key[1], self.num_features))
+        _features.update({key: features})
+        return features
 
 
-def _transform(tfidf: TfIdf, samples: Sequence[str]) -> SparseInputs:
-    blocks = count_ngrams(samples, tfidf.num_features) if samples else [NgramCounts([])]
-    parts = zip(*(_weigh(tfidf, counts) for counts in blocks), strict=True)
+def _transform(tfidf: TfIdf, blocks: Iterable[NgramCounts]) -> SparseInputs:
+    weighed = [_weigh(tfidf, counts) for counts in blocks] or [_weigh(tfidf, NgramCounts([]))]
+    parts = zip(*weighed, strict=True)
     values, columns, sizes = map(np.concatenate, parts)
     arrays = values, columns, np.concatenate([[0], sizes.cumsum()])
     return SparseInputs(scipy.sparse.csr_matrix(arrays, (len(sizes), len(tfidf.buckets))))
@@ -172,6 +189,6 @@ def _column_numbers(tfidf: TfIdf) -> Int32Array:
 
 
 # The students of all rounds have the same features. An entry also keeps its featurizer in memory.
-_cached_transform = SizedCache(
-    _transform, lambda inputs: inputs.matrix.nnz + sum(inputs.matrix.shape), MAX_CACHED_NGRAMS
+_features = SizedStore[SparseInputs](
+    lambda inputs: inputs.matrix.nnz + sum(inputs.matrix.shape), MAX_CACHED_NGRAMS
 )
