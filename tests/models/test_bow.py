@@ -61,6 +61,13 @@ def test_bow_sparse_logits_match_dense_computation(hidden: int, features: int):
     np.testing.assert_allclose(predicted, logits[[8, 1, 4]], atol=1e-4)
 
 
+def test_logits_of_many_classes_do_not_depend_on_the_batch():
+    built = BagOfWords().build(100, seed=0, fit_inputs=TEXTS)
+    built.module.weight.normal_(generator=torch.Generator().manual_seed(0))
+    logits = trainer.predict_logits(built, TEXTS)
+    np.testing.assert_array_equal(logits, trainer.predict_logits(built, TEXTS, batch_size=1))
+
+
 def test_a_loaded_linear_model_predicts_with_the_weights_of_its_module(tmp_path: Path):
     make(BagOfWords(), TEXTS).save(tmp_path, LABELS)
     loaded = saved_classifier.load_classifier(tmp_path)

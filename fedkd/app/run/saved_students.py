@@ -5,9 +5,10 @@ from pathlib import Path
 from fedkd._utils.file_access import check_access, is_file
 from fedkd._utils.files import read_json
 from fedkd.errors import ModelError, closest
-from fedkd.federation.deployment_settings import CLIENT_FILE, MODEL_LINK
 from fedkd.models.completeness import check_complete, is_model_dir
 from fedkd.models.student import Student
+
+# ruff: noqa: PLC0415  # Imports are most of the time to a saved student's first answer.
 
 
 def find_student_dir(run: Path, method: str | None) -> Path:
@@ -17,7 +18,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     scenario (the run that the user last ran is used), or that of a deployed client.
     """
     check_access(run)
-    if is_file(run / CLIENT_FILE):
+    if not is_model_dir(run) and _is_client(run):
         run /= "student"
         if not run.is_dir():
             hint = "Once a job has completed, run `fedkd deploy fetch DIR`."
@@ -25,7 +26,7 @@ def find_student_dir(run: Path, method: str | None) -> Path:
     if is_model_dir(run):
         check_complete(run)
         return run
-    from fedkd.federation.run_lookup import completed_seeds  # noqa: PLC0415  # slow import
+    from fedkd.federation.run_lookup import completed_seeds
 
     seed = completed_seeds(run)[0]
     seed.require_student()
@@ -49,13 +50,21 @@ def choose_site_model(folder: Path) -> tuple[Path, str]:
     A client's personalized model is better on its own data, but may be left from an earlier job.
     """
     check_access(folder)
-    if not is_file(folder / CLIENT_FILE):
+    if not _is_client(folder):
         return folder, ""
+    from fedkd.federation.deployment_settings import MODEL_LINK
+
     student = find_student_dir(folder, None)
     model = folder / MODEL_LINK
     if model.is_dir() and model.resolve().name == student.resolve().name:
         return model, f"{model}, personalized for this site. The shared student is {student}."
     return student, f"{student}, the shared student. This site has not personalized it."
+
+
+def _is_client(folder: Path) -> bool:
+    from fedkd.federation.deployment_settings import CLIENT_FILE
+
+    return is_file(folder / CLIENT_FILE)
 
 
 def is_topic_model(folder: Path) -> bool:
@@ -69,9 +78,9 @@ def is_topic_model(folder: Path) -> bool:
 def read_student(folder: Path) -> Student:
     """Load the student in a directory, for inference."""
     if is_topic_model(folder):
-        from fedkd.topics.topic_model import load_topic_model  # noqa: PLC0415
+        from fedkd.topics.topic_model import load_topic_model
 
         return load_topic_model(folder)
-    from fedkd.distillation.classifier import TrainedClassifier  # noqa: PLC0415
+    from fedkd.distillation.classifier import TrainedClassifier
 
     return TrainedClassifier.load(folder)

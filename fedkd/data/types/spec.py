@@ -26,7 +26,6 @@ from fedkd.data.types.python_samples import (
     read_texts,
     select_samples,
 )
-from fedkd.data.types.table import TableRows
 from fedkd.data.types.text import TextPairs, Texts
 from fedkd.errors import ArgumentError, DataError
 
@@ -118,15 +117,14 @@ class InputSpec:
         if isinstance(data, Inputs):
             return self.conform(data, key)
         kind = get_input_type(self.input_type)
-        data = read_samples(
-            data, key, None if kind is TableRows else self.columns, allow_random=True
-        )
+        is_table = self.input_type == "table"
+        data = read_samples(data, key, None if is_table else self.columns, allow_random=True)
         data = data.inputs(self.columns) if isinstance(data, Items) else data
         names = self.columns or kind.default_columns(column_names(data) or ())
         names = [_choose_text(data, names[0], key)] if kind is Texts else names
         is_text = kind in (Texts, TextPairs)
         has_objects = getattr(getattr(data, "dtype", None), "kind", None) == "O"
-        data = select_samples(data, names, key, columnar=kind is TableRows and len(names) > 1)
+        data = select_samples(data, names, key, columnar=is_table and len(names) > 1)
         if is_text or not isinstance(data, dict):
             rows = as_rows(data)
             if is_text:
@@ -135,7 +133,9 @@ class InputSpec:
             if len(inputs.schema.get("columns", ())) != len(names) or not names:
                 return self.conform(inputs, key)
             data = dict(zip(names, _split_columns(data), strict=True))  # by position
-        if kind is TableRows and self.schema:
+        if is_table and self.schema:
+            from fedkd.data.types.table import TableRows  # noqa: PLC0415  # slow import
+
             return self.conform(TableRows.from_columns(data, key, None, infer=False), key)
         inputs = kind.from_columns(data, key, None)
         for index, reason in inputs.invalid_samples().items():

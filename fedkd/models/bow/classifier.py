@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 # ruff: noqa: PLC0415  # PyTorch is imported only for training, saving and export.
 
+MIN_COLUMNWISE_CLASSES = 64  # With fewer, the weights stay in the processor's cache anyway.
+
 
 class LinearWeights(NamedTuple):
     """A ``weight``, shape (num_columns, num_classes), and a ``bias``, shape (num_classes,)."""
@@ -79,7 +81,10 @@ class BowClassifier:
         network = self.network
         if not isinstance(network, LinearWeights):
             network = LinearWeights(*(p.numpy(force=True) for p in (network.weight, network.bias)))
-        logits: Float32Array = inputs.matrix[indices] @ network.weight + network.bias
+        batch = inputs.matrix[indices]
+        if self.num_classes >= MIN_COLUMNWISE_CLASSES and batch.nnz > batch.shape[1]:
+            batch = batch.tocsc()  # The sums are the same, but each weight is read only once.
+        logits: Float32Array = batch @ network.weight + network.bias
         return logits
 
     def logits(self, inputs: SparseInputs, indices: Int64Array) -> Tensor:

@@ -12,7 +12,7 @@ from fedkd._utils.arrays import Float32Array, Float64Array, Int64Array, softmax
 from fedkd.models.base import Classifier
 from fedkd.models.featurized import ModelInputs, Subset, eval_batches
 
-ARRAY_BATCH_SIZE = 4096  # bounds the copies of features
+ARRAY_BATCH_SIZE = 1024  # so that a batch's logits stay in the processor's cache
 
 
 @runtime_checkable
