@@ -13,7 +13,6 @@ from torch import Tensor
 
 from fedkd.calibration import Calibration
 from fedkd.models.base import Classifier
-from fedkd.models.hardware import unwrap
 from fedkd.models.head import output_layer
 from fedkd.models.hf.classifier import TransformerClassifier
 from fedkd.models.modules.model import FactoryClassifier
@@ -22,6 +21,7 @@ from fedkd.models.output_layout import OutputLayout
 from fedkd.models.personalization.blend import MIN_PROBABILITY, Blend
 from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.subclass_head import MarginalizedClassifier
+from fedkd.models.wrappers import unwrap
 
 
 class ClassLogits(torch.nn.Module):

@@ -16,7 +16,6 @@ from fedkd._utils.remote_files import fetch_input
 from fedkd.cache.stages import StageCache
 from fedkd.models.determinism import fork_rng
 from fedkd.models.frozen_features import Head
-from fedkd.models.hardware import unwrap
 from fedkd.models.hf.allow_list import check_model_dir
 from fedkd.models.hf.checkpoint import module_dirs
 from fedkd.models.hf.encoder import MODULES_DIR, EncoderModel, find_encoder
@@ -39,6 +38,7 @@ from fedkd.models.serialization import (
     write_weights,
 )
 from fedkd.models.subclass_head import read_layout
+from fedkd.models.wrappers import unwrap
 
 _PROMPTS_FILE = "config_sentence_transformers.json"
 STANDALONE_PARTS = (MODULES_DIR, MODULES_FILE, _PROMPTS_FILE)

@@ -16,6 +16,7 @@ from fedkd.models.shallow import DenseNetwork
 from fedkd.models.upgrade import pickled_classes
 
 if TYPE_CHECKING:
+    from scipy.sparse import csc_matrix, csr_matrix
     from torch import Tensor
 
     from fedkd.models.bow.network import BowNetwork
@@ -81,7 +82,7 @@ class BowClassifier:
         network = self.network
         if not isinstance(network, LinearWeights):
             network = LinearWeights(*(p.numpy(force=True) for p in (network.weight, network.bias)))
-        batch = inputs.matrix[indices]
+        batch: csr_matrix | csc_matrix = inputs.matrix[indices]
         if self.num_classes >= MIN_COLUMNWISE_CLASSES and batch.nnz > batch.shape[1]:
             batch = batch.tocsc()  # The sums are the same, but each weight is read only once.
         logits: Float32Array = batch @ network.weight + network.bias

@@ -9,8 +9,9 @@ import torch
 from fedkd._utils.arrays import Float64Array, Int64Array
 from fedkd.models.base import Classifier
 from fedkd.models.featurized import ModelInputs, eval_batches, even_batches, prefetch, token_batches
-from fedkd.models.hardware import autocast, classifier_option, compute_device, computing
+from fedkd.models.hardware import autocast, compute_device, computing
 from fedkd.models.prefetch import collect_rows
+from fedkd.models.wrappers import classifier_option
 
 EVAL_BATCH_SIZE = 256
 

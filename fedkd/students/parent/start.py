@@ -14,7 +14,6 @@ from fedkd.models.base import BIN_TENSORS
 from fedkd.models.bow.classifier import BowClassifier
 from fedkd.models.bow.network import BowNetwork
 from fedkd.models.combined import CombinedClassifier
-from fedkd.models.hardware import unwrap
 from fedkd.models.hf.checkpoint import checkpoint_fingerprint
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.hub import locate
@@ -24,6 +23,7 @@ from fedkd.models.spec import ModelSpec
 from fedkd.models.tabular.mlp_classifier import MLPClassifier
 from fedkd.models.tabular.network import LINEAR_SCALE, TableNetwork
 from fedkd.models.vision.backbone import BackboneModel, is_backbone
+from fedkd.models.wrappers import unwrap
 from fedkd.pipeline.fitting import StudentSetup
 
 _SCALE = "hidden.1.scale"  # of the hidden layers of a table network

@@ -21,7 +21,6 @@ from fedkd.federation.releases.drawn_queries import Template
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.bow.encoder_part import encoder_part
 from fedkd.models.combined import CombinedClassifier
-from fedkd.models.hardware import unwrap
 from fedkd.models.hf.encoder import EncoderClassifier, EncoderModel
 from fedkd.models.hf.hub import is_hub_id, locate, split_revision
 from fedkd.models.hf.loading import load_config
@@ -31,6 +30,7 @@ from fedkd.models.saved_classifier import find_tokenizer, load_classifier
 from fedkd.models.serialization import CONFIG_FILE, HEAD_DIR, checkpoint_dir, read_metadata
 from fedkd.models.tabular.estimator import ESTIMATORS, EstimatorStudent, SklearnStudent
 from fedkd.models.vision.backbone import BackboneModel, is_backbone
+from fedkd.models.wrappers import unwrap
 from fedkd.topics.model.network import TopicNetwork
 from fedkd.topics.model.settings import student_settings
 from fedkd.topics.topic_model import TopicModel
