@@ -51,8 +51,12 @@ class DecodedStudent:
 
     def copy(self) -> Classifier:
         """Return a classifier with weights of its own."""
-        parts = vars(self._classifier).values()
-        return deepcopy(self._classifier, {id(p): p for p in parts if isinstance(p, _FEATURIZERS)})
+        classifier = self._classifier
+        copies = {id(p): p for p in vars(classifier).values() if isinstance(p, _FEATURIZERS)}
+        # Most of the time would go to each layer's dozen empty dictionaries of hooks.
+        values = (value for layer in classifier.module.modules() for value in vars(layer).values())
+        hooks = {id(v): v.copy() for v in values if isinstance(v, dict | set) and not v}
+        return deepcopy(classifier, copies | hooks)
 
     def logits(self, inputs: Inputs) -> Float64Array:
         """Return new logits, shape (num_samples, num_classes), computed once for one object."""

@@ -40,11 +40,13 @@ from fedkd.models.training.trainer import (
     mean_loss,
     reindex,
 )
+from fedkd.models.training.whitened import PACE, WhitenedSGD, can_whiten, has_default_steps
 from fedkd.transport.ground_cost import LabelSpace
 
 ROUND_STEPS = 200  # of a student in an anchored round, and twice as many for student 0
 ROUND_SAMPLES = 6000  # With more private samples, those steps grow with their square root.
 MAX_STEP_GROWTH = 10  # Clients declare their sizes, so one could otherwise set the server's work.
+WHITENED_RATE = 0.03  # Soft labels have less noise to follow than a teacher's labels.
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,7 @@ class StudentSetup:
         cache_dir: Directory for caching expensive features, such as embeddings.
         positive: Index of the positive class, for the decision rules.
         num_private: The clients' declared total of training samples, or 0 if it is unknown.
+        may_whiten: Whether a narrow table network takes a third of the steps, but whitened ones.
         features: Datasets that are already featurized, by name. Training adds to it.
     """
 
@@ -81,12 +84,14 @@ class StudentSetup:
     cache_dir: Path | None = None
     positive: int = 1
     num_private: int = 0
+    may_whiten: bool = False
     features: dict[str, ModelInputs] = field(default_factory=dict, repr=False)
 
     def for_round(self) -> StudentSetup:
         """Return a copy with the short, fixed schedule of anchored rounds, unless one is set.
 
         More private samples give the teachers finer things to say, which take more steps to fit.
+        Only then may those be whitened, which would fit a small cohort's noise too.
 
         A fine-tuned student 0 keeps its full schedule with early stopping. The later students take
         one pass at a lower learning rate, which could not make up for an undertrained start.
@@ -98,7 +103,9 @@ class StudentSetup:
             return replace(self, model=model.with_default_epochs(1))
         num_steps = ROUND_STEPS if self.init_from else 2 * ROUND_STEPS
         growth = min(max(math.sqrt(self.num_private / ROUND_SAMPLES), 1), MAX_STEP_GROWTH)
-        return replace(self, model=model.with_steps(round(growth * num_steps)))
+        may_whiten = growth > 1 and has_default_steps(model)
+        model = model.with_steps(round(growth * num_steps))
+        return replace(self, model=model, may_whiten=may_whiten)
 
     def build(self, layout: OutputLayout = DEFAULT_LAYOUT) -> Classifier:
         """Initialize a student with the output heads in ``layout``, or load a warm start."""
@@ -182,15 +189,24 @@ def fit_student(
         train_loss = reindex(loss, train)
         if not setup.model.uses_gradients:
             train_loss = TargetLoss(train_loss, targets.probs.numpy()[train])
+        schedule = settings
+        optimizer = None
+        if setup.may_whiten and settings.max_steps and can_whiten(trained):
+            schedule = settings.with_steps(math.ceil(settings.max_steps / PACE))
+            rows = np.arange(len(data))
+            optimizer = WhitenedSGD(
+                trained, data, rows, learning_rate=WHITENED_RATE, favors_rare_inputs=True
+            )
         return fit(
             trained,
             data,
             train_loss,
-            settings,
+            schedule,
             seed=setup.seed,
             progress=title,
             retry=retry,
             val_loss_fn=val_loss_fn,
+            optimizer=optimizer,
         )
 
     start = method.starting_targets(predictions, space) if setup.model.uses_gradients else None

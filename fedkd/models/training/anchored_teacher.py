@@ -38,6 +38,8 @@ from fedkd.models.shallow import DenseClassifier, ShallowModel
 from fedkd.models.training.linear import fit_linear
 from fedkd.models.training.minibatches import MinibatchLoop, train_without_noise, training_step
 from fedkd.models.training.trainer import LossFunction, predict_logits
+from fedkd.models.training.whitened import can_whiten, has_default_steps
+from fedkd.models.training.whitened_teacher import WHITENED_WARMUP_STEPS, WhitenedSchedule
 
 PRIVATE_WEIGHT = 3.0
 # See `label_weight`. It lowers the log loss of small cohorts. Three times as much costs accuracy.
@@ -136,8 +138,9 @@ class AnchoredTask:
         settings = settings.for_refinement().with_batches_for(len(self.private))
         queries = np.arange(len(self.queries))
         drawn = np.arange(len(inputs))
-        if settings.is_refining:  # Its few steps read only some samples, so the rest are skipped.
-            drawn = np.unique(self._batches(inputs, settings))
+        # Few steps read only some samples, so the rest are skipped.
+        if settings.is_refining or self._whitened(student, settings):
+            drawn = np.unique(self._batches(student, inputs, settings))
         anchored = drawn
         if settings.is_refining and not own_anchor_weight(self.share):
             anchored = np.intersect1d(drawn, queries)
@@ -315,12 +318,16 @@ class AnchoredTask:
         loss: Callable[[float, float, float], LossFunction],
     ) -> None:
         """Take steps on batches that always mix queries and private samples in one proportion."""
-        batches = self._batches(inputs, settings)
+        batches = self._batches(model, inputs, settings)
         private_fraction = float(np.mean(batches[0] >= len(self.queries)))
         weight = label_weight(self.share, len(self.private), model.num_classes)
         mixed = loss(private_fraction, own_anchor_weight(self.share), weight)
         optimizer = MinibatchLoop(model, inputs, mixed, settings, np.arange(len(inputs))).optimizer
-        if settings.has_rare_inputs and isinstance(model, DenseClassifier):
+        warmup_steps = WARMUP_STEPS
+        if whitened := self._whitened(model, settings):
+            optimizer = whitened.optimizer(model, inputs, np.concatenate(batches))
+            warmup_steps = WHITENED_WARMUP_STEPS
+        elif settings.has_rare_inputs and isinstance(model, DenseClassifier):
             optimizer.damp_rare_inputs(model.as_dense().layers[0].get_parameter("weight"))
         config = settings.step_config
         if settings.batch_size == 1:  # A step needs a query and a private sample, one at a time.
@@ -328,15 +335,26 @@ class AnchoredTask:
         # Dropout would move every teacher away from the student alike, and the server sums that.
         train_without_noise(model.module)
         for step, batch in enumerate(track(batches, "anchored teacher")):
-            warmup = min(1, (step + 1) / WARMUP_STEPS)
+            warmup = min(1, (step + 1) / warmup_steps)
             optimizer.scale_lr(warmup * (1 + math.cos(math.pi * step / len(batches))) / 2)
             training_step(model, inputs, mixed, batch, optimizer, step_config=config)
 
-    def _batches(self, inputs: ModelInputs, settings: TrainableModel) -> list[Int64Array]:
+    def _whitened(self, model: Classifier, settings: TrainableModel) -> WhitenedSchedule | None:
+        """Return the schedule of a table network that takes whitened steps instead of AdamW's."""
+        if not (has_default_steps(settings) and can_whiten(model)):
+            return None
+        return WhitenedSchedule.of(len(self.private), self.share)
+
+    def _batches(
+        self, model: Classifier, inputs: ModelInputs, settings: TrainableModel
+    ) -> list[Int64Array]:
         """Return each step's indices into ``inputs``: some queries, then some private samples."""
         num_steps, sizes = anchored_schedule(settings, len(self.private), self.share)
         rng = make_rng(self.seed, "", 0, "batches")
         parts = list(zip(np.split(np.arange(len(inputs)), [len(self.queries)]), sizes, strict=True))
+        if whitened := self._whitened(model, settings):
+            (queries, _), (private, _) = parts
+            return whitened.batches(queries, private, rng)
         lengths = inputs.lengths
         if lengths is None or not settings.is_fine_tuned:
             return [
