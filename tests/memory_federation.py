@@ -36,6 +36,7 @@ from fedkd.methods.knot import KNOT
 from fedkd.models.architecture import has_same_architecture
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.models.determinism import fork_rng
+from fedkd.models.shallow import ShallowModel
 from fedkd.pipeline.fitting import StudentSetup
 from fedkd.pipeline.local_data import LocalData
 from fedkd.pipeline.rounds import RoundsResult, RoundStudent
@@ -268,6 +269,7 @@ class MemoryStudents:
         self.methods = [self.method]
         self.server_site = None
         self.has_generator = self.classifier is not None
+        self.are_linear = isinstance(self.model, ShallowModel) and self.model.uses_lbfgs
         self.space = build_label_space(LabelsConfig(), self.federation.class_names)
         self.starts: dict[str, ArrayEnsemble] = {}
 

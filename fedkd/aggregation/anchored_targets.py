@@ -55,6 +55,26 @@ def anchored_targets(anchor: FloatArray, change: FloatArray, step_size: float) -
     return np.asarray(targets / targets.sum(axis=1, keepdims=True))
 
 
+def remaining_slope(anchor: FloatArray, step: FloatArray, last_step: FloatArray) -> float:
+    """Return how far a step goes on in the direction of the last one, as a multiple of that.
+
+    It is about the ratio of the pooled loss's slopes after and before the last step. A negative
+    value thus shows, without any labels, that the last step has overshot.
+
+    Args:
+        anchor: The student's probabilities f, shape (num_samples, num_classes).
+        step: A change of these probabilities, of the same shape.
+        last_step: The last change of their logits, of the same shape.
+
+    Example:
+        >>> anchor, last_step = np.array([[0.5, 0.5]]), np.array([[0.2, -0.2]])
+        >>> round(remaining_slope(anchor, np.array([[-0.05, 0.05]]), last_step), 2)
+        -0.5
+    """
+    centered = last_step - (anchor * last_step).sum(axis=1, keepdims=True)
+    return float(np.vdot(step, centered)) / max(float(np.vdot(anchor * centered, centered)), _TINY)
+
+
 def aggregate_steps(
     anchor: FloatArray, steps: FloatArray, aggregate: Callable[[Float64Array], FloatArray]
 ) -> Float64Array:

@@ -244,6 +244,10 @@ class Students(Protocol):
         """Whether the clients' statistics give a classifier."""
 
     @property
+    def are_linear(self) -> bool:
+        """Whether the students are linear models that are fitted on the full batch."""
+
+    @property
     def server_site(self) -> ServerSite | None:
         """The data in ``[server]`` and any stand-ins of a parent, if they join the rounds."""
 

@@ -69,7 +69,7 @@ class RoundUpdate:
         step_size: The factor of the combined change.
         momentum: The factor of the student's last change.
         detail_factor: What is kept of the combined change, apart from its calibration.
-        last_detail_factor: That of the last anchored round, if there was one.
+        last: The previous round's record, if anchored teachers taught in it.
     """
 
     rows: range
@@ -86,7 +86,7 @@ class RoundUpdate:
     step_size: float = 0.0
     momentum: float = 0.0
     detail_factor: float = 1.0
-    last_detail_factor: float | None = None
+    last: RoundUpdate | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True)

@@ -19,11 +19,12 @@ from fedkd.aggregation.anchored_targets import (
     bound_change,
     clip_to_median,
     clipping_norm,
+    remaining_slope,
 )
 from fedkd.aggregation.cancellation import Cancellation, measured_queries
 from fedkd.aggregation.chunks import iter_chunks, read_teacher
 from fedkd.aggregation.ensemble import Ensemble
-from fedkd.calibration.stopping import EarlyStopping
+from fedkd.calibration.stopping import MOMENTUM, EarlyStopping
 from fedkd.data.server_config import SERVER
 from fedkd.methods.anchored_rule import AggregationRule, Change, RoundUpdate
 
@@ -45,6 +46,8 @@ class Updater:
         equal_share: Each teacher's weight, or None if that is its client's share of the samples.
         num_original: If the changes' agreement stands in for validation, the number of queries that
             are not augmented. Otherwise None.
+        is_convex: Whether the student is linear. The changes then also stand in for validation in
+            setting the step size and the momentum.
     """
 
     rule: AggregationRule
@@ -55,6 +58,7 @@ class Updater:
     is_bounded: bool
     equal_share: float | None
     num_original: int | None = None
+    is_convex: bool = False
 
     @cached_property
     def server_share(self) -> float:
@@ -193,9 +197,17 @@ class Updater:
 
         changes = self.rule.recorded(anchor, map(measure, changes), update)
         change = self._combine(anchor, changes, update.min_gain_share)
-        update.detail_factor = cancellation.following(update.last_detail_factor)
+        last = update.last
+        update.detail_factor = cancellation.following(last.detail_factor if last else None)
         if update.detail_factor < 1:
             change = change - (1 - update.detail_factor) * Cancellation(anchor).detail(change)
+        if last and self.is_convex and self.num_original is not None:
+            last_step = (students[-1][rows] - students[-2][rows]) / update.temperature
+            slope = remaining_slope(anchor, last.step_size * change, last_step)
+            # By the secant, the best point lies slope / (1 − slope) such steps further on.
+            update.step_size = last.step_size / (1 - min(slope, 0))
+            ahead = max(slope, 0) / max(1 - slope, _TINY)
+            update.momentum = update.detail_factor * min(ahead, MOMENTUM)
         targets = anchored_targets(anchor, change, update.step_size)
         logits[rows] = update.temperature * np.log(targets.clip(_TINY))
         if update.momentum:

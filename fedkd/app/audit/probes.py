@@ -159,7 +159,8 @@ def probe_anchored(
 ) -> Float64Array:
     """Train anchored teachers with the largest share that a server can ask for.
 
-    Each round's teacher is sent back as the next student, so that the updates add up.
+    Each round's teacher is sent back as the next student, so that the updates add up. A step in
+    closed form reveals a gradient, with which the server could train such a teacher itself.
 
     Args:
         start: The directory of a client whose teacher stands in for the student.

@@ -17,15 +17,13 @@ import numpy as np
 import torch
 from scipy import sparse
 from torch import Tensor, nn
-from torch.nn import functional
 
 from fedkd._utils.arrays import Int64Array
 from fedkd._utils.gradient_steps import count_steps
 from fedkd.errors import Notice
 from fedkd.models.base import Classifier
 from fedkd.models.bow.sparse_layer import BIAS_FEATURE
-from fedkd.models.bow.tfidf import SparseInputs
-from fedkd.models.featurized import ModelInputs, Subset
+from fedkd.models.featurized import ModelInputs
 from fedkd.models.head import LinearProbe
 from fedkd.models.shallow import (
     MAX_LBFGS_ITERATIONS,
@@ -35,6 +33,12 @@ from fedkd.models.shallow import (
     ShallowModel,
 )
 from fedkd.models.training.checkpoints import copy_weights
+from fedkd.models.training.feature_matrices import (
+    feature_matrix,
+    multiply,
+    root_mean_square_norm,
+    transpose,
+)
 
 HISTORY_SIZE = 5
 ITERATIONS_PER_EPOCH = 4  # between checks for convergence and early stopping
@@ -46,7 +50,6 @@ MAX_SCALINGS = 7  # at most doubles the logits, since a validation set can be ti
 SINGLE_CLASS_ODDS = 1000
 MAX_LINE_SEARCH_EVALUATIONS = 10
 FIRST_LOGIT_CHANGE = 1.0  # the largest one, at the first trial of the first line search
-MAX_OUTPUTS_WITHOUT_TRANSPOSING = 4  # Up to here, SciPy's product with a CSC view is as fast.
 ROUNDING_ERROR = 1e-5  # of float32 gradients, relative to the largest
 MAX_CHUNK_LOGITS = 2**18  # the logits of a chunk, and the loss's temporaries, stay in the CPU cache
 
@@ -195,13 +198,13 @@ class _Solver:
         self._initial_bias = self._bias.clone()
         num_chunks = math.ceil(len(indices) * layer.out_features / MAX_CHUNK_LOGITS)
         self._rows = torch.from_numpy(indices).tensor_split(min(num_chunks, len(indices)))
-        matrices = [_feature_matrix(network, inputs, rows.numpy()) for rows in self._rows]
+        matrices = [feature_matrix(network, inputs, rows.numpy()) for rows in self._rows]
         self._initial_logits = [self._initial_bias] * len(matrices)
         if self._initial_weight.any():
             self._initial_logits = [
-                _multiply(matrix, self._initial_weight) + self._bias for matrix in matrices
+                multiply(matrix, self._initial_weight) + self._bias for matrix in matrices
             ]
-        self._scale = _root_mean_square_norm(matrices)  # The basis preserves norms.
+        self._scale = root_mean_square_norm(matrices)  # The basis preserves norms.
         self._basis = None
         # Projecting takes as long as 15 products. Its shorter vectors make up for that only if the
         # history of L-BFGS is larger than the data.
@@ -209,7 +212,7 @@ class _Solver:
         if sparse.issparse(matrices[0]) and history_size > sum(matrix.nnz for matrix in matrices):
             self._basis = _update_basis(sparse.vstack(matrices, format="csr"))
             matrices = [_project(matrix, self._basis) for matrix in matrices]
-        self._matrices = [(matrix, _transpose(matrix, layer.out_features)) for matrix in matrices]
+        self._matrices = [(matrix, transpose(matrix, layer.out_features)) for matrix in matrices]
         # Centering speeds up convergence, because embeddings share a large common component.
         sums = [torch.as_tensor(matrix.sum(0)) for matrix in matrices]
         self._mean = torch.stack(sums).sum(dim=0) / len(indices)
@@ -241,7 +244,7 @@ class _Solver:
         self.objective = self._closure()
         change = self._update[:-1]
         if self._basis is not None:
-            change = _multiply(self._basis, change)
+            change = multiply(self._basis, change)
         change = self._expand(change)
         self._weight.copy_(torch.add(self._initial_weight, change, alpha=1 / self._scale))
         self._bias.copy_(
@@ -283,7 +286,7 @@ class _Solver:
         """
         gradient = self._last[2]
         shift = self._bias_change(gradient)
-        changes = (_multiply(matrix, gradient[:-1]) for matrix, _ in self._matrices)
+        changes = (multiply(matrix, gradient[:-1]) for matrix, _ in self._matrices)
         logits = (self._expand(change / self._scale + shift) for change in changes)
         largest = max(float(change.abs().max()) for change in logits)
         norm = float(gradient.abs().sum())
@@ -309,12 +312,12 @@ class _Solver:
         bias_gradient = torch.zeros_like(shift)
         chunks = zip(self._rows, self._matrices, self._initial_logits, strict=True)
         for rows, (matrix, transposed), initial in chunks:
-            change = torch.add(shift, _multiply(matrix, update[:-1]), alpha=1 / self._scale)
+            change = torch.add(shift, multiply(matrix, update[:-1]), alpha=1 / self._scale)
             loss, errors = self._errors(initial + self._expand(change), rows)
             if self._signs is not None:
                 errors = errors @ self._signs.T
             objective += loss
-            weight_gradient.add_(_multiply(transposed, errors), alpha=1 / self._scale)
+            weight_gradient.add_(multiply(transposed, errors), alpha=1 / self._scale)
             bias_gradient += errors.sum(dim=0)
         weight_gradient.addmm_(self._mean[:, None], bias_gradient[None], alpha=-1 / self._scale)
         gradient[-1].add_(bias_gradient, alpha=BIAS_FEATURE)
@@ -351,43 +354,3 @@ def _project(matrix: sparse.csr_array, basis: sparse.csr_array) -> sparse.csr_ar
     values = matrix.data * basis.data.take(matrix.indices)
     arrays = values, basis.indices.take(matrix.indices), matrix.indptr
     return sparse.csr_array(arrays, shape=(matrix.shape[0], basis.shape[1]))
-
-
-def _feature_matrix(network: DenseNetwork, inputs: ModelInputs, indices: Int64Array) -> Any:
-    """Return the features of some samples: a SciPy matrix for a bag of words, or else a tensor."""
-    if isinstance(inputs, Subset):
-        return _feature_matrix(network, inputs.source, inputs.indices[indices])
-    if not isinstance(inputs, SparseInputs):
-        return network.features(inputs, indices)
-    is_whole = np.array_equal(indices, np.arange(len(inputs)))
-    return sparse.csr_array(inputs.matrix if is_whole else inputs.matrix[indices])
-
-
-def _transpose(matrix: Any, num_outputs: int) -> Any:
-    """Return a view, or a copy in CSR format if its faster products are worth the conversion."""
-    if isinstance(matrix, Tensor) or num_outputs <= MAX_OUTPUTS_WITHOUT_TRANSPOSING:
-        return matrix.T
-    return matrix.T.tocsr()
-
-
-def _multiply(matrix: Any, other: Tensor) -> Tensor:
-    if isinstance(matrix, Tensor):
-        return matrix @ other
-    if matrix.format == "csc" or other.shape[1] == 1:
-        return torch.from_numpy(matrix @ other.numpy())
-    # This kernel is two to ten times as fast as SciPy's product.
-    return functional.embedding_bag(
-        torch.from_numpy(matrix.indices),
-        other.contiguous(),
-        torch.from_numpy(matrix.indptr),
-        mode="sum",
-        per_sample_weights=torch.from_numpy(matrix.data),
-        include_last_offset=True,
-    )
-
-
-def _root_mean_square_norm(matrices: list[Any]) -> float:
-    """Return the root mean square norm of all rows, or 1 if they are zero."""
-    count = sum(matrix.shape[0] for matrix in matrices)
-    values = (matrix if isinstance(matrix, Tensor) else matrix.data for matrix in matrices)
-    return math.sqrt(sum(float((part * part).sum()) for part in values) / count) or 1.0

@@ -1,4 +1,4 @@
-"""The server's side of default anchored rounds, in NumPy and without fedkd.
+"""Default anchored rounds and their linear teachers, in NumPy and without fedkd.
 
 These are the equations of docs/methods/anchored.md. A new rule for the default rounds enters this
 file first, and ``test_reference.py`` then holds the product to it.
@@ -95,3 +95,45 @@ def anchored_rounds(first, teach, sizes, class_sizes, *, rows, labels, is_masked
         num_setbacks += gain < 0
         num_stalled = 0 if gain > negligible else num_stalled + (2 if abs(gain) < negligible else 1)
     return students, losses, best
+
+
+def linear_teacher(queries, own, labels, weights, *, num_private, l2_strength, rank):
+    """Return the logits of a linear teacher on the queries.
+
+    Args:
+        queries: Their features, shape (num_queries, num_features).
+        own: Those of the client's samples.
+        labels: The client's labels.
+        weights: The student, shape (num_features + 1, num_classes), with the bias last.
+        num_private: The number of samples of all clients.
+        l2_strength: The teacher's setting.
+        rank: The number of exact eigenvalues.
+    """
+    norm = np.sqrt(np.square(queries).sum(axis=1).mean())
+    anchor, logits = (rows @ weights[:-1] + weights[-1] for rows in (queries, own))
+    queries, own = (np.c_[rows, np.full(len(rows), norm / 10)] for rows in (queries, own))
+    num_classes = weights.shape[1]
+    gradient = own.T @ (softmax(logits, axis=1) - np.eye(num_classes)[labels])
+    largest = softmax(anchor, axis=1).max(axis=1)
+    variance = max(np.mean(largest * (1 - largest)) * num_classes / (num_classes - 1), 0.1)
+    values, vectors = np.linalg.eigh(queries.T @ queries)
+    if rank < len(values):
+        values[:-rank] = values[-rank] / 2
+    curvature = l2_strength * norm**2 / 4 + 0.4 * variance * num_private / len(queries) * values
+    return anchor - queries @ (vectors / curvature) @ vectors.T @ gradient
+
+
+def secant_step(anchor, update, difference, step_size):
+    """Return a linear student's step size and momentum in a later round without validation.
+
+    Args:
+        anchor: The student's softened probabilities.
+        update: The round's combined update.
+        difference: The change of the student's logits in the last round.
+        step_size: That round's step size.
+    """
+    last = (difference - (anchor * difference).sum(axis=1, keepdims=True)) / TEMPERATURE
+    slope = step_size * (update * last).sum() / (anchor * last**2).sum()
+    if slope < 0:
+        return step_size / (1 - slope), 0
+    return step_size, slope / (1 - slope) if slope < 1 / 3 else MOMENTUM

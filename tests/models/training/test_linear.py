@@ -14,7 +14,7 @@ from fedkd.models import parse_model
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.featurized import Subset
 from fedkd.models.spec import ModelSpec
-from fedkd.models.training import linear, minibatches, trainer
+from fedkd.models.training import feature_matrices, linear, minibatches, trainer
 from fedkd.models.vision.cnn import CNN
 from tests.errors import raises
 from tests.logistic import logistic_regression
@@ -49,7 +49,7 @@ def test_sparse_shortcuts_do_not_change_the_weights(
 ):
     rare = [" ".join(f"{i}w{j % 15}" for j in range(num_rare_words)) for i in range(120)]
     texts = [f"{text} {words}" for text, words in zip(TEXTS, rare, strict=True)]
-    monkeypatch.setattr(linear, "MAX_OUTPUTS_WITHOUT_TRANSPOSING", max_outputs)
+    monkeypatch.setattr(feature_matrices, "MAX_OUTPUTS_WITHOUT_TRANSPOSING", max_outputs)
     model = BagOfWords(max_steps=8)
 
     def weights():
@@ -61,7 +61,7 @@ def test_sparse_shortcuts_do_not_change_the_weights(
     monkeypatch.setattr(linear, "MAX_CHUNK_LOGITS", 100)
     merged = weights()
     monkeypatch.setattr(
-        linear, "_feature_matrix", lambda network, *batch: network.features(*batch).to_dense()
+        linear, "feature_matrix", lambda network, *batch: network.features(*batch).to_dense()
     )
     torch.testing.assert_close(merged, weights(), atol=1e-2, rtol=0)
 
