@@ -65,7 +65,8 @@ def _members(cls: type) -> Iterator[str]:
         text = _docstring(value)
         parameters = ""
         if inspect.isfunction(value):
-            parameters = f"({', '.join(list(inspect.signature(value).parameters)[1:])})"
+            signature = inspect.signature(value, annotation_format=Format.STRING)
+            parameters = f"({', '.join(list(signature.parameters)[1:])})"
         yield f"- `{name}{parameters}`: {text}".partition("\n")[0]
         arguments = text.partition("**Args**")[2].partition("**")[0].strip()
         yield from (f"    {line}" for line in arguments.splitlines())
