@@ -14,10 +14,11 @@ import fedkd
 from fedkd.algorithms import Algorithm, Step
 from fedkd.errors import FedkdError, ModelError
 from fedkd.models import device
-from fedkd.models.hardware import use_hardware
+from fedkd.models.hardware import computing, use_hardware
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.teachers.frozen import FrozenTeacher
 from fedkd.models.training import trainer
+from fedkd.models.training.checkpoints import copy_weights
 from tests.errors import raises
 from tests.gpu.device import CUDA, as_default_device, leaves_no_memory
 from tests.tiny_bert import write_tiny_bert
@@ -198,6 +199,21 @@ def test_transformer_trains_and_teaches_in_one_visit_each(settings, dtype, passe
     assert dtypes == {dtype}
     assert {kind for _, kind in passes} == {"cuda"}
     assert b"cuda:0" not in pickle.dumps(model)
+
+
+@pytest.mark.parametrize(("free_bytes", "expected"), [(2**34, "cuda"), (2**10, "cpu")])
+def test_cache_and_best_weights_stay_only_on_a_gpu_with_room(
+    free_bytes, expected, passes, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda *_: (free_bytes, 2**34))
+    config = Transformer(name=write_tiny_bert(tmp_path, TEXTS), frozen_layers=1)
+    model = config.build(3, seed=0, public_inputs=TEXTS, fit_inputs=TEXTS)
+    inputs = model.featurize(TEXTS)
+    with computing(model, "model"), config.freezing(model, inputs):
+        cache = vars(model.module)["frozen_layers"]._cache
+        for kept in (cache, copy_weights(model.module)):
+            assert {tensor.device.type for tensor in kept.values()} == {expected}
+        assert model.logits(inputs, np.arange(3)).is_cuda
 
 
 def test_distill_trains_on_the_given_device_and_returns_the_module(passes):

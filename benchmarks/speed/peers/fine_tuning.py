@@ -56,7 +56,6 @@ def _network(checkpoint: str, folder: Path, batch_size: int) -> Network:
     from benchmarks.baselines.fine_tuning import Network
 
     torch.manual_seed(0)
-    torch.backends.cuda.enable_cudnn_sdp(False)  # as in fedkd, since it is slow on varying shapes
     num_classes = pd.read_parquet(folder / "test.parquet")["label"].nunique()
     network = Network(checkpoint, num_classes, batch_size)
     return network.to("cuda" if torch.cuda.is_available() else "cpu")
