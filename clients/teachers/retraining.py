@@ -87,8 +87,8 @@ def train_on_soft_labels(
     try:
         history = digest(settings)
         if must_change_teacher(client) and not history.best_epoch:
-            batch_size = model.with_batches_for(len(samples)).batch_size
-            steps = settings.max_epochs * math.ceil(len(samples) / batch_size)
+            settings = settings.with_batches_for(len(samples))
+            steps = settings.max_epochs * math.ceil(len(samples) / settings.batch_size)
             digest(settings.model_copy(update={"max_steps": steps}))
     # A deployed client with DP ignores divergence. A refusal would tell the server something about
     # the teacher's weights without being charged to the budget.

@@ -274,7 +274,7 @@ def distill(
             class_names=class_names,
             label_maps=label_maps or {},
             order_matters=cost is not None,
-            batch_size=config.batch_size,
+            batch_size=config.samples_per_step,
             num_generated=num_generated,
             code_version=code_version,
             has_counts=class_counts is not None,

@@ -11,10 +11,10 @@ _TRAINING_KEYS = {
     *TrainableModel.model_fields,
     *vars(StepConfig()),
     *("min_steps", "solver", "l2_strength", "gradient_checkpointing", "dtype"),
-    *("eval_batch_size", "eval_batch_tokens", "frozen_layers", "max_batch_size"),
+    *("eval_batch_size", "eval_batch_tokens", "frozen_layers"),
 } - {"model"}
 # These decide how much time and memory a round takes, so they are the client's to choose.
-_BUDGET_KEYS = ("batch_size", "max_batch_size", "max_steps", "num_microbatches")
+_BUDGET_KEYS = ("batch_size", "max_steps", "num_microbatches")
 _CODE_KEYS = ("estimator", "factory", "function")  # "module:function@tag", or a class's name
 _MAX_VALUE_LENGTH = 60
 _KINDS = {
@@ -78,6 +78,8 @@ def round_model[TeacherT: ModelConfig](
         return teacher
     if not (teacher.is_fine_tuned or are_deep_from_scratch(teacher, student)):
         return teacher
+    if not (student.model == teacher.model and student.is_fine_tuned):
+        own["batch_size"] = teacher.samples_per_step  # Such a student's batch cannot be left unset.
     shared = own.keys() & dict(student).keys() & {*_BUDGET_KEYS}
     return student.model_copy(update={key: own[key] for key in shared})
 

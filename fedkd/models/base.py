@@ -351,6 +351,11 @@ class TrainableModel(ModelConfig):
         return self.is_fine_tuned
 
     @property
+    def samples_per_step(self) -> int:
+        """The value of ``batch_size``, which some models leave to :meth:`with_batches_for`."""
+        return self.batch_size
+
+    @property
     def peak_learning_rate(self) -> float:
         """The value of ``learning_rate``, with any default that depends on the model's files."""
         return self.learning_rate
@@ -440,7 +445,7 @@ class TrainableModel(ModelConfig):
     def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""
         epochs = max(MIN_OPEN_SET_EPOCHS, self.max_epochs // 4)
-        return epochs * math.ceil(num_samples / self.batch_size)
+        return epochs * math.ceil(num_samples / self.samples_per_step)
 
     def with_steps(self, num_steps: int) -> Self:
         """Return settings for a fixed schedule as long as ``num_steps`` minibatch steps."""
@@ -448,7 +453,9 @@ class TrainableModel(ModelConfig):
 
     def without_validation(self, num_samples: int) -> Self:
         """Return settings that train on all ``num_samples`` samples with a fixed schedule."""
-        return self.model_copy(update={"max_steps": self.fixed_steps(num_samples)})
+        return self.with_batches_for(num_samples).model_copy(
+            update={"max_steps": self.fixed_steps(num_samples)}
+        )
 
     def for_client(self, num_samples: int, num_classes: int) -> Self:
         """Return a teacher's settings: a small client's default is :meth:`without_validation`."""

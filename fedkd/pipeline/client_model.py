@@ -140,7 +140,7 @@ class ClientModel:
         Raises:
             ValueError: If ``batch_size`` is not positive.
         """
-        size = self.settings.batch_size if batch_size is None else batch_size
+        size = self.settings.samples_per_step if batch_size is None else batch_size
         if size < 1:
             raise ArgumentError("$key must be positive, got $value.", key="batch_size", value=size)
         dataset = self._featurize(samples)
@@ -393,7 +393,7 @@ class ClientModel:
     ) -> None:
         """Minimize ``loss``, after fitting a pretrained network's new head with ``head_loss``."""
         num_samples = len(self.labels if samples is None else samples)
-        num_steps = epochs * math.ceil(num_samples / self.settings.batch_size)
+        num_steps = epochs * math.ceil(num_samples / self.settings.samples_per_step)
         if num_steps <= 0:
             return
         call = next(self._calls)

@@ -56,8 +56,8 @@ def test_registry_lists_built_in_models_and_defaults_to_bow() -> None:
             MLP(),
             {"hidden_sizes": (128, 128), "learning_rate": 0.01, "max_epochs": 60, "patience": 6},
         ),
-        (Transformer(), {"max_epochs": 30, "batch_size": 32, "patience": 5}),
-        (Transformer(name="a"), {"max_epochs": 4, "batch_size": 16, "patience": 2}),
+        (Transformer(), {"max_epochs": 30, "samples_per_step": 32, "patience": 5}),
+        (Transformer(name="a"), {"max_epochs": 4, "samples_per_step": 16, "patience": 2}),
     ],
 )
 def test_default_hyperparameters_depend_on_architecture(

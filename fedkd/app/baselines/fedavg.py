@@ -152,13 +152,14 @@ class FedAvgTrainer:
         logger = logging.getLogger("flwr")
         loss = trainer.hard_label_loss(self.labels)
         settings = self.settings
+        batch_size = settings.samples_per_step
 
         def train(message: Message, shard: Int64Array) -> Message:
             mu = cast(float, message.content["config"].get("proximal-mu", 0.0))
             optimizer.reset(message.content.array_records["arrays"].to_torch_state_dict(), mu)
             module.train()
             for _ in range(config.local_epochs):
-                for batch in training_batches(shard, self.inputs.lengths, settings.batch_size, rng):
+                for batch in training_batches(shard, self.inputs.lengths, batch_size, rng):
                     arguments = self.model, self.inputs, loss, batch, optimizer
                     minibatches.training_step(*arguments, step_config=settings.step_config)
             size = MetricRecord({"num-examples": len(shard)})

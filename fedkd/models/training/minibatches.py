@@ -79,7 +79,8 @@ class MinibatchLoop:
             scale_loss=precision == "float16",
             lr_scales=lr_scales,
         )
-        self.epoch_steps = math.ceil(settings.epoch_size(len(self.indices)) / settings.batch_size)
+        epoch_size = settings.epoch_size(len(self.indices))
+        self.epoch_steps = math.ceil(epoch_size / settings.samples_per_step)
         required_epochs = math.ceil(settings.required_steps(self.epoch_steps) / self.epoch_steps)
         self.min_epochs = 0 if settings.has_strict_patience else required_epochs
         num_epochs = max(settings.max_epochs, required_epochs)
@@ -128,7 +129,7 @@ class MinibatchLoop:
                     train_without_noise(module)
                 torch.clear_autocast_cache()  # Older PyTorch caches no-grad casts of the weights.
                 status = f"epoch {step // self.epoch_steps + 1}, validation loss {losses[-1]:.4f}"
-                batches = training_batches(self.indices, lengths, settings.batch_size, rng)
+                batches = training_batches(self.indices, lengths, settings.samples_per_step, rng)
                 num_steps = min(self.epoch_steps, self.steps - step)
                 for batch in prefetch(self.inputs, islice(batches, num_steps)):
                     self.step(step, batch)

@@ -11,6 +11,7 @@ from fedkd.app.check.classifier_check import dry_run
 from fedkd.app.run.runner import run_scenario
 from fedkd.data.types.text import Texts
 from fedkd.generators.perturbation import Perturbation
+from fedkd.models.architecture import round_model
 from fedkd.models.bow.model import BagOfWords
 from fedkd.models.hf.transformer import Transformer
 from fedkd.models.safe_load import pack_weights
@@ -52,6 +53,15 @@ def test_fine_tuned_teacher_gives_way_to_the_student(names, changes):
 
 def test_teacher_that_is_not_fine_tuned_learns_a_correction(names):
     assert not teach(BagOfWords(), Transformer(name=names["small"]))
+
+
+@pytest.mark.parametrize(
+    ("student", "expected"),
+    [(BagOfWords(), 16), (Transformer(), 16), (Transformer(name="small", batch_size=500), 64)],
+)
+def test_teachers_default_batch_grows_only_for_a_fine_tuned_student(student, expected):
+    trained = round_model(Transformer(name="large"), student)
+    assert trained.with_batches_for(10_000).batch_size == expected
 
 
 def test_job_cannot_choose_the_length_or_the_batches_of_a_clients_training(names, monkeypatch):

@@ -35,7 +35,7 @@ def test_only_a_continued_student_takes_fewer_smaller_steps(tiny_bert, start, ep
 
 @pytest.mark.parametrize(("size", "first", "later"), [(64, 32, 8), (320, 100, 25), (640, 160, 40)])
 def test_minimum_steps_at_most_double_the_passes(tiny_bert, monkeypatch, size, first, later):
-    model = Transformer(name=tiny_bert)
+    model = Transformer(name=tiny_bert, batch_size=16)
     assert model.for_client(size, 3).max_steps == first
     refining = StudentSetup(model, 3, TEXTS, 0, init_from=Path()).for_round().model
     assert refining.fixed_steps(size) == later

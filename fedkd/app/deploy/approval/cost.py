@@ -285,10 +285,10 @@ def _image_batch_demand(model: BackboneModel) -> CostItem:
 def _text_batch_demand(model: Transformer) -> CostItem:
     """Every text counts as a long one, since the server chooses queries and the rest is private."""
     length = model.max_length or _TYPICAL_MAX_TOKENS
-    grown = min((model.max_batch_size or 0) * length, model.step_config.merged_tokens or 0)
+    # A batch that has grown with the data is computed in parts, which may be merged up to a limit.
+    merged = 0 if model.batch_size else model.step_config.merged_tokens or 0
     tokens, key = max(
-        (model.batch_size * length, "student.batch_size"),
-        (grown, "student.max_batch_size"),
+        (max(model.samples_per_step * length, merged), "student.batch_size"),
         (model.eval_batch_tokens or 0, "student.eval_batch_tokens"),
     )
     return CostItem(f"batches of {tokens:,} tokens", key, _BATCH_TOKEN_BYTES * tokens)
