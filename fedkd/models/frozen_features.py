@@ -2,10 +2,12 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any
+from typing import Any, Self
 
+import numpy as np
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -71,6 +73,26 @@ class FeatureClassifier(ABC):
         if isinstance(samples, Embedded):
             return VectorInputs(samples.vectors)
         return VectorInputs(self.embed(samples))
+
+    def standardized(self, queries: Any, private: Any) -> tuple[Self, VectorInputs]:
+        """Apply the head's fixed first stage once, instead of in every batch.
+
+        Returns:
+            A classifier that shares the layers but skips that stage, and its inputs for the
+            ``queries`` and then the ``private`` samples.
+        """
+        layers = copy(self.module)
+        vars(layers)["standardize"] = nn.Identity().forward
+        values = np.concatenate([self._standardize_queries(queries), self._standardize(private)])
+        return replace(self, module=layers), VectorInputs(values)
+
+    def _standardize(self, samples: Any) -> Float32Array:
+        batch = self.featurize(samples).batch(np.arange(len(samples)))
+        return self.module.standardize(**batch).numpy()
+
+    def _standardize_queries(self, queries: Any) -> Float32Array:
+        """A subclass may keep the result, which is public and the same for all clients."""
+        return self._standardize(queries)
 
     def logits(self, inputs: VectorInputs, indices: Int64Array) -> Tensor:
         """Return the logits of the samples at ``indices``, shape (batch_size, num_classes).

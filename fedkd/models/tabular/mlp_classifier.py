@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from fedkd._utils.arrays import Float32Array, Float64Array
+from fedkd.cache.keys import digest
 from fedkd.columns.cells import row_blocks
 from fedkd.data.types.array import Arrays
 from fedkd.data.types.base import Inputs
@@ -29,6 +30,10 @@ from fedkd.models.tabular.wide_features import TableFeatures
 MAX_PROFILED_ROWS = 2000  # suffice to find each feature's median and range
 # Every model of a run reads the same queries, so they are encoded once for as long as they exist.
 _PUBLIC_ROWS: WeakKeyDictionary[Inputs, tuple[TableEncoder, Float32Array | TableFeatures]] = (
+    WeakKeyDictionary()
+)
+# Each simulated client's teacher reads a round's queries. They are kept with what has mapped them.
+_STANDARDIZED: WeakKeyDictionary[Inputs, tuple[tuple[TableEncoder, str], Float32Array]] = (
     WeakKeyDictionary()
 )
 
@@ -68,6 +73,15 @@ class MLPClassifier(FeatureClassifier):
             return self.encoder.encode(samples)
         _, features = known  # The caller may edit an array, so it gets a copy.
         return features.copy() if isinstance(features, np.ndarray) else features
+
+    def _standardize_queries(self, queries: Any) -> Float32Array:
+        if not isinstance(queries, TableRows | Arrays):
+            return self._standardize(queries)
+        mapping = self.encoder, digest([buffer.numpy() for buffer in self.module.buffers()])
+        known = _STANDARDIZED.get(queries)
+        if known is None or known[0] != mapping:
+            known = _STANDARDIZED[queries] = mapping, self._standardize(queries)
+        return known[1]
 
     def export_spec(self) -> ExportSpec:
         """Return the ONNX export specification, which includes the preprocessing."""

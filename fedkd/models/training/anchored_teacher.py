@@ -32,6 +32,7 @@ from fedkd.models.base import Classifier, EstimatorModel, TrainableModel, min_fi
 from fedkd.models.bow.classifier import BowClassifier
 from fedkd.models.determinism import fork_rng
 from fedkd.models.featurized import ModelInputs, Subset, take_rows
+from fedkd.models.frozen_features import FeatureClassifier
 from fedkd.models.hardware import computing
 from fedkd.models.head import output_layer
 from fedkd.models.shallow import DenseClassifier, ShallowModel
@@ -134,7 +135,13 @@ class AnchoredTask:
         Returns:
             Probabilities at ``temperature``, shape (num_queries, num_classes).
         """
-        inputs = self._featurize(student)
+        inputs: ModelInputs
+        # A large client's standardized samples could fill the memory, and are read only once.
+        if self._whitened(student, settings) and len(self.private) <= len(self.queries):
+            assert isinstance(student, FeatureClassifier)
+            student, inputs = student.standardized(self.queries, self.private.inputs)
+        else:
+            inputs = self._featurize(student)
         settings = settings.for_refinement().with_batches_for(len(self.private))
         queries = np.arange(len(self.queries))
         drawn = np.arange(len(inputs))

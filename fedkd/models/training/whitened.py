@@ -135,5 +135,7 @@ def _inverse_moments(values: Tensor, ridge: float, *, favors_rare_inputs: bool) 
     if favors_rare_inputs:
         scale = (scale * variances).sqrt().clamp(min=MIN_RARE_RIDGE * scale)
     squares += ridge * scale + JITTER * squares
-    inverse: Tensor = torch.linalg.inv_ex(moments).inverse
-    return inverse.float()
+    factor, error = torch.linalg.cholesky_ex(moments)
+    if error:
+        return torch.full(moments.shape, torch.nan)
+    return torch.cholesky_inverse(factor).float()

@@ -90,6 +90,17 @@ def test_teacher_reads_each_sample_about_equally_often(num_samples):
     assert counts.min() >= max(counts.max() - 1, 1)
 
 
+def test_standardized_queries_are_shared_only_by_networks_with_the_same_input_layer():
+    queries, private = ROWS[:300], ROWS[300:]
+    for num_rows in (200, 200, 10_000):  # The last one has bins.
+        model = SMALL.sized_for(num_rows).build(2, seed=0, public_inputs=ROWS)
+        layers, inputs = model.standardized(queries, private)
+        model.module.out.bias.data[0] += 1
+        expected = trainer.predict_logits(model, ROWS)
+        np.testing.assert_array_equal(trainer.predict_logits(layers, inputs), expected)
+        inputs.values[:] = 0
+
+
 def test_overflowing_student_diverges_instead_of_raising():
     student = network()
     student.module.hidden[0].weight.data.fill_(1e38)
