@@ -288,7 +288,7 @@ class TrainableModel(ModelConfig):
         "instead of using `epochs` and early stopping. In anchored rounds, it applies to each "
         "round. There, a teacher's default is one pass over its samples, but at least 60 to 120 "
         "steps unless it is fine-tuned. A student's is 200, or up to 2,000 beyond 6,000 private "
-        "samples, or one pass if it is fine-tuned.",
+        "samples, or one pass if it is fine-tuned. An `mlp` often takes a third or fewer.",
     )
     loss: Literal["cross-entropy", "transport"] = Field(
         "cross-entropy",
