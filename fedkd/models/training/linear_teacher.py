@@ -36,8 +36,8 @@ from fedkd.models.bow.tfidf import SparseInputs
 from fedkd.models.featurized import ModelInputs
 from fedkd.models.training.feature_matrices import multiply, root_mean_square_norm
 
-# Larger clients whose samples outnumber the queries learn more by L-BFGS, which sees each class's
-# curvature and that of their own texts. So does a head on embeddings, at a similar size.
+# Larger clients learn more by L-BFGS, which sees each class's curvature and that of their own
+# texts. So does a head on embeddings, whose features are far more correlated.
 MAX_MEAN_SAMPLES = 300
 PENALTY = 0.25  # λ, times `l2_strength` and the queries' mean squared norm
 # κ. The server's default step size halves the step, and a query resembles itself more than any
@@ -53,15 +53,13 @@ MIN_EIGENVALUE = 1e-4  # of the largest. Below it, a step would amplify float32'
 MAX_CACHED_FLOATS = 2**24
 
 
-def takes_one_step(
-    settings: object, num_private: float, num_clients: int, num_queries: int
-) -> TypeGuard[BagOfWords]:
-    """Return whether a round has such teachers, given the samples of all its clients together.
+def takes_one_step(settings: object, mean_samples: float) -> TypeGuard[BagOfWords]:
+    """Return whether a round's clients, with so many samples on average, have such teachers.
 
     All clients decide alike. Otherwise, steps of two sizes would not cancel at the pooled optimum.
     """
     is_linear = isinstance(settings, BagOfWords) and settings.uses_lbfgs
-    return is_linear and num_private <= max(MAX_MEAN_SAMPLES * num_clients, num_queries)
+    return is_linear and mean_samples <= MAX_MEAN_SAMPLES
 
 
 class LinearTeacher:
