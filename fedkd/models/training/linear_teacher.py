@@ -43,6 +43,9 @@ PENALTY = 0.25  # λ, times `l2_strength` and the queries' mean squared norm
 # κ. The server's default step size halves the step, and a query resembles itself more than any
 # private sample. At 0.3, rounds with 77 classes began to oscillate.
 CURVATURE = 0.4
+# The part of the curvature of a client's mean text that counts. All of it would also silence a
+# client with few classes, whose mean is a topic. Without any, rounds on long reviews diverged.
+MEAN_CURVATURE = 0.25
 MIN_VARIANCE = 0.1  # of h. Private samples may be harder than the queries, or the student uniform.
 # Each class is about one direction of large curvature, and a step overshoots in any that is missed.
 DIRECTIONS_PER_CLASS = 4
@@ -103,10 +106,24 @@ class LinearTeacher:
         rest = penalty + mass * float(curvature.values[0]) / 2
         factors = (rest / (penalty + mass * curvature.values) - 1) / curvature.values
 
-        # The step is a plain one down the gradient, which is then cut along the eigenvectors.
-        change = curvature.logits(curvature.gradient(own.T, errors / -rest))
-        cuts = factors[:, None] * (curvature.vectors.T @ change)
-        self.logits = (anchor + change).addmm_(curvature.images, cuts)
+        # A last column solves for the mean of the client's features, as the others do for G.
+        columns = torch.column_stack([-errors, torch.full((len(labels),), 1 / len(labels))])
+        gradient = curvature.gradient(own.T, columns)
+        # Each solution is a plain step down the gradient, which is cut along the eigenvectors.
+        plain = curvature.logits(gradient)
+        projected = curvature.vectors.T @ plain
+        cuts = factors[:, None] * projected
+        changes = plain.addmm_(curvature.images, cuts) / rest
+        shifts = (gradient[:, -1] @ gradient + projected[:, -1] @ cuts) / rest  # of its mean logits
+
+        # The client's texts can have more in common than the queries, such as the many function
+        # words of long reviews. The curvature that the matrix then lacks along their mean is added
+        # by the Sherman-Morrison formula.
+        alone = float(own.data @ own.data) / len(labels) ** 2 / rest  # what chance gives the mean
+        excess = MEAN_CURVATURE * mass * len(queries) * (float(shifts[-1]) - alone) - 1
+        if excess > 0:
+            changes -= torch.outer(changes[:, -1], shifts / shifts[-1] * excess / (1 + excess))
+        self.logits = anchor + changes[:, :-1]
         count_steps(1)
 
     def probabilities(self, temperature: float) -> Float64Array:

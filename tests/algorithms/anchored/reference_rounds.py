@@ -119,8 +119,14 @@ def linear_teacher(queries, own, labels, weights, *, num_private, l2_strength, r
     values, vectors = np.linalg.eigh(queries.T @ queries)
     if rank < len(values):
         values[:-rank] = values[-rank] / 2
-    curvature = l2_strength * norm**2 / 4 + 0.4 * variance * num_private / len(queries) * values
-    return anchor - queries @ (vectors / curvature) @ vectors.T @ gradient
+    mass = 0.4 * variance * num_private
+    curvature = l2_strength * norm**2 / 4 + mass / len(queries) * values
+    matrix = (vectors * curvature) @ vectors.T
+    mean = own.mean(axis=0)
+    shift = mean @ np.linalg.solve(matrix, mean)
+    chance = np.square(own[:, :-1]).sum() / len(own) ** 2 / curvature[0]
+    matrix += max(0, mass / 4 * (shift - chance) - 1) / shift * np.outer(mean, mean)
+    return anchor - queries @ np.linalg.solve(matrix, gradient)
 
 
 def secant_step(anchor, update, difference, step_size):

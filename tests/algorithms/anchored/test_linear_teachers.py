@@ -40,12 +40,14 @@ def teacher(student, queries, texts, labels, share=1.0):
     return LinearTeacher(student, queries, private, labels, share=share, l2_strength=1)
 
 
+@pytest.mark.parametrize("shared", ["", " 1 2 3 4 5 6 7 8"])  # a mean that the queries lack
 @pytest.mark.parametrize("num_queries", [60, 400])
 @pytest.mark.parametrize("seed", range(3))
-def test_teacher_equals_the_reference(seed, num_queries, monkeypatch):
+def test_teacher_equals_the_reference(seed, num_queries, shared, monkeypatch):
     monkeypatch.setattr(linear_teacher, "NUM_POWER_ITERATIONS", 100)  # as exact as the reference
     queries, _ = corpus(seed, num_queries)
     texts, labels = corpus(seed + 10, 50)
+    texts = Texts([text + shared for text in texts])
     student = student_of(queries, seed)
     features = (student.featurize(x).matrix.toarray().astype(float) for x in (queries, texts))
     weights = np.vstack([weight.numpy() for weight in student.module.parameters()])
@@ -70,6 +72,20 @@ def test_steps_of_single_class_clients_add_up_to_the_pooled_step():
     pooled = teacher(student, queries, texts, labels).logits.numpy() - anchor
     assert np.abs(pooled).max() > 1
     np.testing.assert_allclose(sum(steps), pooled, atol=1e-3)
+
+
+def test_words_that_all_private_texts_share_do_not_make_the_step_overshoot(monkeypatch):
+    queries, _ = corpus(0, 400)
+    texts, _ = corpus(1, 200)
+    texts = Texts([f"{text} 1 2 3 4 5 6 7 8" for text in texts])
+    student = MODEL.build(3, seed=0, fit_inputs=queries)
+
+    def largest_logit():
+        return teacher(student, queries, texts, np.zeros(200, int), share=0.1).logits.max()
+
+    guarded = largest_logit()
+    monkeypatch.setattr(linear_teacher, "MEAN_CURVATURE", 0)
+    assert 0 < guarded < largest_logit() / 10
 
 
 def test_clients_and_rounds_share_one_decomposition(monkeypatch):
