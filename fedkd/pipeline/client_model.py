@@ -26,7 +26,7 @@ from fedkd.models.bow.sparse_layer import SparseEmbeddingBag
 from fedkd.models.determinism import fork_rng
 from fedkd.models.device import module_device
 from fedkd.models.featurized import ModelInputs, eval_batches, prefetch, take_rows, training_batches
-from fedkd.models.hardware import autocast_to, classifier_option, keep_on_device, use_hardware
+from fedkd.models.hardware import autocast_to, keep_on_device, use_hardware
 from fedkd.models.head import capture_inputs, output_layer, pool_features
 from fedkd.models.module_snapshots import load_snapshot
 from fedkd.models.modules.model import FactoryClassifier, LinearHeadClassifier, ModuleModel
@@ -36,6 +36,7 @@ from fedkd.models.serialization import README_FILE
 from fedkd.models.training import embeddings, trainer
 from fedkd.models.training.divergence import check_divergence
 from fedkd.models.training.feature_hooks import FeatureDistillationWrapper
+from fedkd.models.wrappers import classifier_option
 from fedkd.pipeline.batches import Batch, InputBatch
 from fedkd.pipeline.local_data import LocalData
 

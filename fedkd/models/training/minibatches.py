@@ -23,10 +23,11 @@ from fedkd.models.base import (
 )
 from fedkd.models.device import module_device
 from fedkd.models.featurized import ModelInputs, prefetch, training_batches
-from fedkd.models.hardware import autocast, autocast_to, classifier_option, unwrap
+from fedkd.models.hardware import autocast, autocast_to
 from fedkd.models.head import output_layer
 from fedkd.models.training.checkpoints import Checkpoint, copy_weights
 from fedkd.models.training.optimizer import Optimizer
+from fedkd.models.wrappers import classifier_option, unwrap
 
 DEFAULT_STEP_CONFIG = StepConfig()
 MIN_IMPROVEMENT = 0.002
