@@ -9,6 +9,8 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Union, get_args, get_origin
 
+from pydantic import BaseModel
+
 import fedkd
 from fedkd import aggregation, algorithms, calibration, flower, losses, metrics, testing
 
@@ -74,6 +76,8 @@ def _members(cls: type) -> Iterator[str]:
 
 def _signature(name: str, function: Callable[..., object]) -> str:
     """Format a signature as a code block, with one parameter per line if it is too long."""
+    if isinstance(function, type) and issubclass(function, BaseModel):
+        function.model_rebuild()  # It has no signature until then, since its build is deferred.
     signature = inspect.signature(function, annotation_format=Format.STRING)
     parameters = [
         p if p.annotation is p.empty else p.replace(annotation=_type_name(p.annotation))
