@@ -19,6 +19,7 @@ from fedkd.app.scenario.load import parse_scenario
 from fedkd.federation.privacy.keystream import PERTURBATION_KEY_FILE
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.generators import load_generator
+from fedkd.methods import anchored_update
 from tests.app.prepare.scenarios import hospitals
 from tests.end_to_end.small import run
 from tests.flower.apps import App
@@ -91,6 +92,15 @@ def test_secure_aggregation_leaves_the_student_nearly_unchanged(reference, tmp_p
     """Masks prevent clipping, which changes little with these honest clients."""
     student = student_with(reference, tmp_path, privacy={"secure_aggregation": True})
     assert reference.distance(student) <= TOLERANCE
+
+
+def test_masks_change_only_the_limits_on_teachers_in_closed_form(tmp_path, monkeypatch):
+    """These teachers take longer steps, so the limits that compare clients change more."""
+    monkeypatch.setattr(anchored_update, "MIN_CLIENTS_TO_CLIP", np.inf)
+    clients = CLIENTS | {"count": 10}
+    reference = Reference("texts", run(scenario("texts", tmp_path / "plain", clients=clients)))
+    masked = {"clients": clients, "privacy": {"secure_aggregation": True}}
+    assert reference.distance(student_with(reference, tmp_path, **masked)) <= TOLERANCE / 5
 
 
 def test_distill_gives_the_servers_student(one_shot):

@@ -38,7 +38,7 @@ from fedkd.models.training.feature_matrices import multiply, root_mean_square_no
 
 # Larger clients learn more by L-BFGS, which sees each class's curvature and that of their own
 # texts. So does a head on embeddings, whose features are far more correlated.
-MAX_MEAN_SAMPLES = 300
+MAX_MEAN_SAMPLES = 200
 PENALTY = 0.25  # λ, times `l2_strength` and the queries' mean squared norm
 # κ. The server's default step size halves the step, and a query resembles itself more than any
 # private sample. At 0.3, rounds with 77 classes began to oscillate.
