@@ -333,7 +333,7 @@ def test_replies_ignore_a_name_that_too_few_people_have(
     server, people, minimum, is_hidden, monkeypatch
 ):
     # With small weights, the rounding of the validation sums could hide a name by chance.
-    monkeypatch.setattr("fedkd.models.bow.classifier.HIDDEN_INIT_STD", 2.0)
+    monkeypatch.setattr("fedkd.models.bow.network.HIDDEN_INIT_STD", 2.0)
     write_policy(server.client.folder, PrivacyPolicy(min_document_frequency=minimum))
     file = server.client.folder / "private.jsonl"
     rows = read_rows(file)
