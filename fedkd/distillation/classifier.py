@@ -434,7 +434,7 @@ class TrainedClassifier:
         return 1 - self.rule.positive if len(self.class_names) == 2 else 0
 
     @own_process(wait=False)
-    def coefficients(self) -> pd.DataFrame:
+    def coefficients(self) -> "pd.DataFrame":  # noqa: UP037  # `inspect` would evaluate it.
         """Return a logistic regression student's log-odds per original unit of each feature.
 
         The first row is the intercept. With two classes, the only column is ``pos_label``. With

@@ -40,8 +40,8 @@ from fedkd.models.model_directory import is_private_model, make_model_dir
 from fedkd.models.onnx_inference import predict_onnx
 from fedkd.models.output_layout import DEFAULT_LAYOUT, OutputLayout
 from fedkd.models.personalization.blend import Blend
+from fedkd.models.personalization.blended_module import log_probs
 from fedkd.models.personalization.classifier import PersonalizedClassifier
-from fedkd.models.single_module import log_probs
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.training import trainer
 

@@ -4,36 +4,21 @@ fedkd predicts without these. They are for a user's own code, and for export.
 """
 
 import copy
-import math
 from dataclasses import replace
-from typing import Any
 
 import torch
-from torch import Tensor
 
 from fedkd.calibration import Calibration
 from fedkd.models.base import Classifier
+from fedkd.models.class_logits import ClassLogits
 from fedkd.models.head import output_layer
 from fedkd.models.hf.classifier import TransformerClassifier
 from fedkd.models.modules.model import FactoryClassifier
 from fedkd.models.output_calibration import fold_calibration
-from fedkd.models.output_layout import OutputLayout
-from fedkd.models.personalization.blend import MIN_PROBABILITY, Blend
+from fedkd.models.personalization.blended_module import BlendedModule
 from fedkd.models.personalization.classifier import PersonalizedClassifier
 from fedkd.models.subclass_head import MarginalizedClassifier
 from fedkd.models.wrappers import unwrap
-
-
-class ClassLogits(torch.nn.Module):
-    """A layer that merges the outputs for pseudo-subclasses."""
-
-    def __init__(self, layout: OutputLayout) -> None:
-        super().__init__()
-        self.layout = layout
-
-    def forward(self, outputs: Any) -> Tensor:
-        """Return logits, shape (batch_size, num_classes)."""
-        return self.layout.class_logits(getattr(outputs, "logits", outputs))
 
 
 def class_module(classifier: Classifier) -> torch.nn.Module:
@@ -41,38 +26,6 @@ def class_module(classifier: Classifier) -> torch.nn.Module:
     if isinstance(classifier, MarginalizedClassifier):
         return torch.nn.Sequential(classifier.module, ClassLogits(classifier.layout)).eval()
     return classifier.module
-
-
-class BlendedModule(torch.nn.Module):
-    """:meth:`Blend.apply` on the logits of a user's modules, ``student`` and perhaps ``own``."""
-
-    def __init__(self, student: torch.nn.Module, own: torch.nn.Module | None, blend: Blend) -> None:
-        super().__init__()
-        self.student = student
-        self.own = own
-        self.blend = blend
-
-    def forward(self, batch: Any) -> Tensor:
-        """Return the site's logits, shape (batch_size, num_classes)."""
-        logits = log_probs(self.student(batch))
-        logits = logits + logits.new_tensor(self.blend.intercept)
-        if self.own is not None:
-            logits = logits.lerp(
-                self._complete(log_probs(self.own(batch)), logits), self.blend.weight
-            )
-        return logits / (self.blend.temperature or 1.0)
-
-    def _complete(self, own: Tensor, student: Tensor) -> Tensor:
-        is_own = torch.ones(own.shape[1], dtype=torch.bool, device=own.device)
-        is_own[list(self.blend.new_classes)] = False
-        shift = student[:, is_own].logsumexp(dim=1) - own[:, is_own].logsumexp(dim=1)
-        return torch.where(is_own, own + shift[:, None], student)
-
-
-def log_probs(output: Any) -> Tensor:
-    """Return the bounded log probabilities that a blend mixes, shape (batch_size, num_classes)."""
-    logits: Tensor = getattr(output, "logits", output)
-    return logits.log_softmax(dim=1).clamp(min=math.log(MIN_PROBABILITY))
 
 
 def as_module(blended: PersonalizedClassifier) -> torch.nn.Module | None:

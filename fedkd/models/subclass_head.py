@@ -88,4 +88,4 @@ def _parse_layout(content: dict[str, Any]) -> tuple[tuple[str, ...], OutputLayou
 
 
 if not TYPE_CHECKING:
-    __getattr__ = pickled_classes("fedkd.models.single_module", "ClassLogits")
+    __getattr__ = pickled_classes("fedkd.models.class_logits", "ClassLogits")

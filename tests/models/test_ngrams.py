@@ -53,7 +53,7 @@ def test_counts_do_not_depend_on_blocks_or_on_what_is_cached(monkeypatch):
 
 def test_each_text_is_tokenized_once_for_all_readers_and_folds(monkeypatch):
     texts = Texts(f"fold text number {index}" for index in range(6))
-    monkeypatch.setattr(tokens, "_TOKENIZER", tokens._Tokenizer())
+    monkeypatch.setattr(tokens, "_TOKENIZER", tokens._TokenTable())
     monkeypatch.setattr(tokens, "tokenize", spy := Mock(side_effect=tokens.tokenize))
     for fold in (texts[:4], texts[2:], texts):
         group_near_copies(fold, *np.zeros((2, len(fold)), int))

@@ -50,7 +50,7 @@ class Tokens:
     @staticmethod
     def of(texts: Iterable[str]) -> Tokens:
         """Apply :func:`~fedkd.text.tokenize` to the texts that this process has not split yet."""
-        return (_Tokenizer() if are_caches_bypassed() else _TOKENIZER)(texts)
+        return (_TokenTable() if are_caches_bypassed() else _TOKENIZER)(texts)
 
     @staticmethod
     def from_lists(documents: Iterable[Iterable[str]]) -> Tokens:
@@ -152,7 +152,7 @@ def slices(offsets: IntegerArray) -> Iterable[slice]:
     return map(slice, bounds[:-1], bounds[1:], strict=True)
 
 
-class _Vocabulary(dict[str, int]):
+class _WordIds(dict[str, int]):
     """Gives each new word the next ID. ``words`` maps the IDs back."""
 
     def __init__(self) -> None:
@@ -164,7 +164,7 @@ class _Vocabulary(dict[str, int]):
         return number
 
 
-class _Tokenizer:
+class _TokenTable:
     """Remembers the IDs of texts. A word cannot be evicted alone, so it forgets all when full."""
 
     def __init__(self) -> None:
@@ -172,7 +172,7 @@ class _Tokenizer:
         self._clear()
 
     def _clear(self) -> None:
-        self._vocabulary = _Vocabulary()
+        self._vocabulary = _WordIds()
         self._texts: dict[str, bytes] = {}
         self._num_characters = 0
         self._scratch = np.empty(0, np.int64)  # with a cell for each word
@@ -215,4 +215,4 @@ class _Tokenizer:
         return distinct, table.take(cells).astype(np.int32)
 
 
-_TOKENIZER = _Tokenizer()
+_TOKENIZER = _TokenTable()

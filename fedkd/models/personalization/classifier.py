@@ -91,4 +91,4 @@ class PersonalizedClassifier:
 
 
 if not TYPE_CHECKING:
-    __getattr__ = pickled_classes("fedkd.models.single_module", "BlendedModule")
+    __getattr__ = pickled_classes("fedkd.models.personalization.blended_module", "BlendedModule")

@@ -16,7 +16,7 @@ from fedkd.text import tokenize
 @pytest.fixture
 def split(monkeypatch):
     """Count the texts that an empty table splits."""
-    monkeypatch.setattr(tokens, "_TOKENIZER", tokens._Tokenizer())
+    monkeypatch.setattr(tokens, "_TOKENIZER", tokens._TokenTable())
     monkeypatch.setattr(tokens, "tokenize", spy := Mock(side_effect=tokenize))
     return spy
 
