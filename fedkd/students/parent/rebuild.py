@@ -4,9 +4,10 @@ A table's cells come from the summary that its student keeps, and words from the
 parent then selects those that speak for each class. Embeddings are moved along its weights.
 """
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
+from heapq import nlargest
 
 import numpy as np
 
@@ -25,6 +26,7 @@ from fedkd.generators.texts import MAX_QUERY_WORDS, MAX_VOCABULARY, draw_texts
 Predict = Callable[[Inputs], Float64Array]
 
 RANK_TOLERANCE = 1e-3  # Relatively smaller singular values are errors of the linear fit.
+MIN_OLD_MASS = 1e-6  # so that there are words even if no query is of an old class
 NUM_SELECTIONS = 4  # Later ones change little, since the parent is then sure of most samples.
 
 
@@ -52,7 +54,7 @@ def rebuild_samples(
     if isinstance(queries, Embedded):
         return _move_embeddings(predict, queries, labels, old_mass, rng)
     if type(queries) is Texts:
-        return _rebuild_texts(predict, queries, labels, rng)
+        return _rebuild_texts(predict, queries, labels, old_mass, rng)
     return queries[:0]
 
 
@@ -141,11 +143,22 @@ def _draw_cells(
 
 
 def _rebuild_texts(
-    predict: Predict, queries: Texts, labels: Int64Array, rng: np.random.Generator
+    predict: Predict,
+    queries: Texts,
+    labels: Int64Array,
+    old_mass: Float64Array,
+    rng: np.random.Generator,
 ) -> Texts:
-    """Draw the queries' words with p(word | class) ∝ p(word) p(class | word), by Bayes's rule."""
-    counts = Counter(word for text in queries for word in text.split())
-    words, frequencies = zip(*counts.most_common(MAX_VOCABULARY) or [("", 1)], strict=True)
-    weights = predict(Texts(list(words))).T * np.array(frequencies)
-    lengths = np.full(len(weights), counts.total() / len(queries))
+    """Draw the queries' words with p(word | class) ∝ p(word) p(class | word), by Bayes's rule.
+
+    Here p(word) counts each query as far as it is of an old class. The parent is indifferent to a
+    new class's words, so they would otherwise fill the old classes' texts.
+    """
+    masses: defaultdict[str, float] = defaultdict(float)
+    for text, mass in zip(queries, old_mass.clip(MIN_OLD_MASS).tolist(), strict=True):
+        for word in text.split():
+            masses[word] += mass
+    words = nlargest(MAX_VOCABULARY, masses, key=masses.__getitem__) or [""]
+    weights = predict(Texts(words)).T * np.array([masses.get(word, 1) for word in words])
+    lengths = np.full(len(weights), sum(len(text.split()) for text in queries) / len(queries))
     return draw_texts(labels, rng, words, weights, lengths, max_words=MAX_QUERY_WORDS)
