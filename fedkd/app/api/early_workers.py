@@ -14,12 +14,7 @@ from pathlib import Path
 from fedkd._utils.resource_limits import granted_cores, thread_limit
 from fedkd.app.api.fit_request import FitRequest
 from fedkd.app.engines.gpu_sharing import slow_imports
-from fedkd.app.engines.local_cores import (
-    ESTIMATOR_MODULES,
-    estimator_imports,
-    plan_lanes,
-    requested_jobs,
-)
+from fedkd.app.engines.local_cores import plan_lanes, requested_jobs
 from fedkd.app.engines.machine import detect_resources, has_gpu_driver
 from fedkd.app.engines.workers import fork_server
 from fedkd.app.scenario.config import AnyScenario
@@ -34,7 +29,7 @@ def start_workers_early(request: FitRequest) -> None:
         return
     n_jobs = requested_jobs(request.n_jobs)
     if n_jobs in (None, -1) and granted_cores() > 1 and thread_limit() != 1:
-        _start(ESTIMATOR_MODULES if (request.overrides or {}).get("run.baselines", True) else ())
+        _start()
 
 
 def start_workers_for(scenario: AnyScenario) -> None:
@@ -47,12 +42,12 @@ def start_workers_for(scenario: AnyScenario) -> None:
     # Only PyTorch can tell whether the GPU works, and how many models fit on it.
     modules = slow_imports(scenario) if has_gpu_driver() and scenario.run.device != "cpu" else ()
     if modules and requested_jobs(scenario.run.n_jobs) != 1:
-        _start((*estimator_imports(scenario), *modules))
+        _start(modules)
     elif plan_lanes(scenario, detect_resources()).count > 1:
-        _start(estimator_imports(scenario))
+        _start()
 
 
-def _start(preload: tuple[str, ...]) -> None:
+def _start(preload: tuple[str, ...] = ()) -> None:
     with suppress(OSError):  # The run tries again, and says why it has no workers.
         fork_server(preload)
 

@@ -17,7 +17,6 @@ from fedkd.app.scenario.config import AnyScenario
 from fedkd.app.scenario.own_code import runs_own_code
 from fedkd.errors import Notice, ScenarioError
 
-ESTIMATOR_MODULES = ("fedkd.models.tabular.estimator", "sklearn.ensemble", "sklearn.linear_model")
 JOBS_VARIABLE = "FEDKD_N_JOBS"
 # A core has two workers. Each shares the libraries with the others, but has its own data.
 LANE_BYTES = 500e6
@@ -63,14 +62,7 @@ def plan_lanes(scenario: AnyScenario, machine: MachineResources) -> Lanes:
     elif gpus and (n_jobs is None or n_jobs < 0):
         per_gpu = models_per_gpu(largest_model_bytes(scenario), machine.gpu_memory)
         count = min(count, per_gpu * len(gpus))
-    preload = (*estimator_imports(scenario), *(slow_imports(scenario) if gpus else ()))
-    return Lanes(count, tuple(islice(cycle(gpus), count)), preload)
-
-
-def estimator_imports(scenario: AnyScenario) -> tuple[str, ...]:
-    """Return scikit-learn's modules if a model needs them, or the baselines of a table may."""
-    has_rivals = has_model(scenario, "mlp") and scenario.run.baselines is not False
-    return ESTIMATOR_MODULES if has_rivals or has_model(scenario, "sklearn") else ()
+    return Lanes(count, tuple(islice(cycle(gpus), count)), slow_imports(scenario) if gpus else ())
 
 
 def _default_lanes(scenario: AnyScenario, cores: int, machine: MachineResources) -> int:

@@ -23,8 +23,11 @@ _PRELOADED = (
     "fedkd.models.tabular.mlp",
     "fedkd.models.tabular.mlp_classifier",
     "fedkd.models.tabular.network",
+    "fedkd.models.tabular.estimator",  # It searches all modules, so it must precede a user's.
     "fedkd.models.bow.model",
     "fedkd.models.bow.network",
+    "sklearn.ensemble",
+    "sklearn.linear_model",
 )
 
 

@@ -14,7 +14,6 @@ import pytest
 import fedkd
 from fedkd.app.api import early_workers, entry
 from fedkd.app.api.fit_request import FitRequest
-from fedkd.app.engines.local_cores import plan_lanes
 from fedkd.app.engines.machine import MachineResources
 
 TABLE = pd.DataFrame({"x": [1, 2], "label": ["a", "b"]})
@@ -68,20 +67,6 @@ def test_only_a_scenario_with_work_for_several_cores_starts_the_server(
     monkeypatch.setattr(early_workers, "fork_server", server := Mock())
     early_workers.start_workers_for(scenario)
     assert server.called == expected
-
-
-@pytest.mark.parametrize(
-    ("name", "overrides", "expected"),
-    [
-        ("tables", ["teacher={model='mlp'}", "run.baselines=true"], True),
-        ("tables", ["teacher={model='mlp'}", "run.baselines=false"], False),
-        ("tables", ["teacher={model='sklearn'}", "run.baselines=false"], True),
-        ("generated-emotions", ["run.baselines=true"], False),
-    ],
-)
-def test_workers_import_scikit_learn_only_for_a_run_that_uses_it(name, overrides, expected):
-    lanes = plan_lanes(fedkd.load_scenario(name, overrides), MachineResources(2, (), 64e9))
-    assert ("sklearn.ensemble" in lanes.preload) == expected
 
 
 @pytest.mark.slow

@@ -198,7 +198,10 @@ def test_python_api_errors_name_the_invalid_argument(function, overrides, error,
 
 
 @pytest.mark.slow
-def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classes():
+def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classes(monkeypatch):
+    # The longer steps of teachers in closed form would amplify the two sums' rounding errors.
+    monkeypatch.setattr("fedkd.models.training.linear_teacher.MAX_MEAN_SAMPLES", 0)
+
     class Mean(Method):
         def build_targets(self, predictions, space):
             chunks = self.iter_chunks(predictions)
