@@ -198,18 +198,22 @@ def test_python_api_errors_name_the_invalid_argument(function, overrides, error,
 
 
 @pytest.mark.slow
-def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classes(monkeypatch):
-    # The longer steps of teachers in closed form would amplify the two sums' rounding errors.
-    monkeypatch.setattr("fedkd.models.training.linear_teacher.MAX_MEAN_SAMPLES", 0)
-
+@pytest.mark.parametrize(
+    ("changes", "tolerance"),
+    # In rounds, float16 replies would amplify the rounding errors in which the two sums differ.
+    [({"algorithm.name": "one-shot"}, 1e-5), ({"release.encoding": "float32"}, 1e-4)],
+)
+def test_custom_methods_receive_predictions_shaped_samples_by_teachers_by_classes(
+    changes, tolerance
+):
     class Mean(Method):
         def build_targets(self, predictions, space):
             chunks = self.iter_chunks(predictions)
             return Targets(concat_chunks(np.einsum("stc,st->sc", *chunk) for chunk in chunks))
 
     weighted = {"aggregation.instance_weights": None}  # the default
-    nll = fedkd.run(BASE, weighted | {"method": [Mean, "cross-entropy"]}).metrics.nll
-    assert nll["Mean"] == pytest.approx(nll["cross-entropy"], abs=1e-4)
+    nll = fedkd.run(BASE, weighted | changes | {"method": [Mean, "cross-entropy"]}).metrics.nll
+    assert nll["Mean"] == pytest.approx(nll["cross-entropy"], abs=tolerance)
 
 
 @pytest.mark.slow
