@@ -5,6 +5,7 @@ flatters the baseline, and never fedkd.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from statistics import fmean
 
 import numpy as np
@@ -14,7 +15,7 @@ from benchmarks.baselines.tables import predict_table
 from benchmarks.baselines.texts import predict_texts
 from benchmarks.evidence import Record
 from benchmarks.suite.federations import Federation
-from benchmarks.suite.scores import METRICS, PooledData, owners, score
+from benchmarks.suite.scores import PooledData, owners, score
 from fedkd.data.samples import Samples
 
 
@@ -30,13 +31,13 @@ def score_baselines(data: Federation) -> Record:
     else:
         tables = (*data.sites, pd.concat(data.sites))
         predictions = [predict_table(t, data.test, data.num_classes, data.texts) for t in tables]
-    y_true = data.test["label"].to_numpy()
+    test = partial(score, y_true=data.test["label"].to_numpy(), positions=data.positions)
     sizes = list(map(len, data.sites))
     variants = [
         {
-            "alone": _mean([score(probs, y_true) for probs in own]),
-            "mean": score(np.average(own, axis=0, weights=sizes), y_true),
-            "pooled": score(pooled, y_true),
+            "alone": _mean(list(map(test, own))),
+            "mean": test(np.average(own, axis=0, weights=sizes)),
+            "pooled": test(pooled),
         }
         for *own, pooled in zip(*predictions, strict=True)
     ]
@@ -58,7 +59,7 @@ def score_own_rows(data: PooledData) -> Record:
 
 
 def _mean(scores: Sequence[Record]) -> Record:
-    return {name: round(fmean(each[name] for each in scores), 4) for name in METRICS}
+    return {name: round(fmean(each[name] for each in scores), 4) for name in scores[0]}
 
 
 def _frame(samples: Samples) -> pd.DataFrame:

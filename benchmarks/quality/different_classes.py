@@ -130,7 +130,7 @@ def _split_dominant(
     return sites, list(public["text"]), test[test["label"].isin(names)]
 
 
-def _coarsen(sites: Sequence[pd.DataFrame], run: str) -> list[pd.DataFrame]:
+def coarsen(sites: Sequence[pd.DataFrame], run: str) -> list[pd.DataFrame]:
     """Replace some of each site's labels with those of their group."""
     names = sorted(set(sites[0]["label"]))
     relabeled = []
@@ -149,7 +149,7 @@ def _coarsen(sites: Sequence[pd.DataFrame], run: str) -> list[pd.DataFrame]:
 def measure(case: str, run: str, seed: int) -> Record:
     """Return each column's accuracy."""
     fine, public, test = split(case, run, seed)
-    sites = _coarsen(fine, run)
+    sites = coarsen(fine, run)
     teachers: list[Callable[[Sequence[str]], pd.DataFrame]] = []
     for site in sites:
         is_stuck = run in STUCK_FRACTIONS and site is sites[-1]

@@ -1,6 +1,7 @@
 """What it costs to deal the same rows to many sites instead of three."""
 
 import math
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -58,7 +59,7 @@ def pool(data: Federation, seed: int, folder: Path) -> PooledData:
         "clients": {"count": len(data.sites), "partition": {"by": "domain"}},
     }
     case = Case("Site counts", BOW if data.texts else MLP, lambda *_: tables)
-    return PooledData.of(case.scenario(seed, folder))
+    return replace(PooledData.of(case.scenario(seed, folder)), positions=data.positions)
 
 
 def tune_fedavg(data: PooledData) -> Record:

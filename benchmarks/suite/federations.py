@@ -18,12 +18,16 @@ from fedkd.results.seed_result import read_result
 
 
 class Federation(NamedTuple):
-    """The rows of each site and of the test set, whose ``label`` is an index into the classes."""
+    """The rows of each site and of the test set, whose ``label`` is an index into the classes.
+
+    Ordered classes have ``positions`` on their scale. :func:`fit_and_score` also takes class names.
+    """
 
     sites: list[pd.DataFrame]
     test: pd.DataFrame
     num_classes: int
     texts: tuple[str, ...]
+    positions: tuple[float, ...] = ()
 
 
 class Shape(NamedTuple):
@@ -122,12 +126,15 @@ def fit_and_score(data: Federation, seed: int, **arguments: Any) -> Record:
     with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         overrides = {"run.baselines": False, "run.output_dir": folder, "data.test_size": 0}
         overrides |= {"seeds": [seed], "run.seeded_noise": True}
+        if data.positions:
+            overrides |= {"labels.geometry": "ordinal", "labels.values": list(data.positions)}
         run = fedkd.fit(data.sites, "label", overrides=overrides, progress=False, **arguments)
         probs = run.student.predict_proba(data.test.drop(columns="label"))
-        probs = probs[:, np.argsort(run.student.classes_)]
+        columns = {label: index for index, label in enumerate(run.student.classes_)}
         result = read_result(run.seeds[0])
         up, down = result.training_bytes
         costs = {"up": up, "down": down, "num_rounds": result.num_rounds}
-    y_true = data.test["label"].to_numpy()
+    y_true = np.array([columns[label] for label in data.test["label"]])
+    positions = [data.positions[label] for label in columns] if data.positions else ()
     ece = round(float(expected_calibration_error(probs, y_true)), 4)
-    return {"student": score(probs, y_true) | {"ece": ece}} | costs
+    return {"student": score(probs, y_true, positions) | {"ece": ece}} | costs

@@ -1,6 +1,6 @@
 """Test scores of fedkd's student, and the pooled data on which its baselines train."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -18,6 +18,7 @@ from fedkd.cache.stages import shared_cache_dir
 from fedkd.data.samples import Samples, concat_datasets
 from fedkd.data.server_config import GENERATOR_BASELINE
 from fedkd.metrics.calibration import expected_calibration_error
+from fedkd.metrics.semantics import semantic_distance
 from fedkd.models import parse_model
 from fedkd.models.base import Classifier, TrainableModel
 from fedkd.pipeline.student import student_seed
@@ -34,6 +35,7 @@ class PooledData:
     train: Samples
     test: Samples
     num_classes: int
+    positions: Sequence[float] = ()
 
     @classmethod
     def of(cls, scenario: Scenario) -> PooledData:
@@ -69,7 +71,7 @@ class PooledData:
     def score(self, probs: FloatArray) -> Record:
         """Return the metrics of test probabilities of shape (num_samples, num_classes)."""
         ece = expected_calibration_error(probs, self.test.label)
-        return score(probs, self.test.label) | {"ece": round(float(ece), 4)}
+        return score(probs, self.test.label, self.positions) | {"ece": round(float(ece), 4)}
 
     def score_sites(self, probs: FloatArray) -> Record:
         """Return :meth:`score` as "student", and each site's own log loss as "sites"."""
@@ -90,11 +92,11 @@ def _pool(parts: list[Samples]) -> Samples:
     return concat_datasets(parts).with_columns(domain=domain)
 
 
-def score(probs: FloatArray, y_true: Int64Array) -> Record:
+def score(probs: FloatArray, y_true: Int64Array, positions: Sequence[float] = ()) -> Record:
     """Return :data:`METRICS` for probabilities of shape (num_samples, num_classes).
 
     The AUROC is the mean over classes against the rest. Predicted/observed is for the class that is
-    rarest in ``y_true``.
+    rarest in ``y_true``. The ``positions`` of ordered classes add their semantic distance.
     """
     probs = probs.astype(np.float64) / probs.sum(axis=1, keepdims=True, dtype=np.float64)
     classes, counts = np.unique(y_true, return_counts=True)
@@ -104,7 +106,10 @@ def score(probs: FloatArray, y_true: Int64Array) -> Record:
         np.mean([roc_auc_score(y_true == label, probs[:, label]) for label in classes]),
         probs[:, classes[counts.argmin()]].sum() / counts.min(),
     )
-    return {name: round(float(value), 4) for name, value in zip(METRICS, values, strict=True)}
+    scores = dict(zip(METRICS, values, strict=True))
+    if positions:
+        scores["semantic_distance"] = semantic_distance(probs, y_true, positions)
+    return {name: round(float(value), 4) for name, value in scores.items()}
 
 
 def score_fedkd(scenario: Scenario) -> Record:

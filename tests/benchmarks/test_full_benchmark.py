@@ -106,6 +106,13 @@ def test_each_baseline_is_the_variant_with_the_lower_log_loss(monkeypatch):
     assert losses == pytest.approx(-np.log([0.6, 0.6, 0.8]), abs=1e-4)
 
 
+def test_baselines_of_ordered_classes_have_their_semantic_distance(monkeypatch):
+    rows = pd.DataFrame({"x": range(4), "label": [0, 0, 1, 1]})
+    monkeypatch.setattr(alone, "predict_table", lambda *_: np.full((1, 4, 2), 0.5))
+    scores = alone.score_baselines(deal(rows, rows, num_sites=2)._replace(positions=(1, 5)))
+    assert [each["semantic_distance"] for each in scores.values()] == [2, 2, 2]
+
+
 @pytest.mark.parametrize(("accuracy", "num_rounds"), [(0.4, 1), (0.7, 2), (0.99, 3)])
 def test_fedavg_is_charged_only_for_the_rounds_that_it_needs(accuracy, num_rounds):
     fedavg = {"accuracy_by_round": [0.5, 0.7, 0.9, 0.9], "num_rounds": 4, "up": 40, "down": 80}
