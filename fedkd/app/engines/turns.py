@@ -11,13 +11,13 @@ import secrets
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor, wait
 from contextlib import contextmanager, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fedkd._utils.locks import PAUSE
+from fedkd._utils.locks import PAUSE, POLL_SECONDS
 from fedkd._utils.random_state import own_random_state
 from fedkd.federation.tasks import ENGINE, Engine, use_engine
 from fedkd.models.determinism import save_thread_limits
@@ -80,8 +80,10 @@ class TurnTakingEngine(Engine):
         try:
             for future in [threads.submit(copy_context().run, call, *args) for args in calls]:
                 with self._yield_turn():
-                    result = future.result()
-                yield result
+                    # A signal that arrives just before a wait begins is handled only at its end.
+                    while not future.done():
+                        wait([future], POLL_SECONDS)
+                yield future.result()
         except KeyboardInterrupt, SystemExit:
             self.stopped.set()
             raise
