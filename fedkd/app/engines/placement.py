@@ -301,6 +301,13 @@ def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
         request = ray_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
         if frozen_encoder(ModelSpec(**model)):
             request |= embedding_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
+        if request["GPU"].amount and not machine.gpus and scenario.run.device == "cuda":
+            raise ScenarioError(
+                "$key is $value, but this machine has no GPU.",
+                key="run.device",
+                value="cuda",
+                hint="Remove it, or set `run.resources.address` to use a Ray cluster.",
+            )
         if shortage := find_shortage(request, [node]):
             raise ScenarioError(
                 f"$key is $value, but this machine has {machine.cores} cores, {node['GPU']} GPUs "

@@ -96,6 +96,12 @@ def test_impossible_resource_request_is_rejected(resources, key):
         plan_placement(small(Path(), run={"backend": "ray", "resources": resources}), MACHINE)
 
 
+def test_missing_gpu_is_blamed_on_the_device():
+    scenario = small(Path(), student=TRANSFORMER, run={"backend": "ray", "device": "cuda"})
+    with raises(ScenarioError, key="run.device", value="cuda"):
+        plan_placement(scenario, MachineResources(cores=16, gpus=(), memory=64e9))
+
+
 def test_malformed_address_is_blamed_on_its_source(monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "ray://head:10001")
     with raises(EngineError, key="RAY_ADDRESS", code="invalid_address"):
