@@ -12,6 +12,8 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from packaging.version import Version
+
 from fedkd import __version__
 from fedkd._utils.files import slugify, write_text
 from fedkd._utils.locks import file_lock
@@ -29,7 +31,8 @@ def provenance() -> Record:
     text = cpu_info.read_text("utf-8") if cpu_info.exists() else ""
     model = re.search(r"^model name\s*: (.+)", text, re.MULTILINE)
     machine = f"{model[1] if model else platform.machine()}, {os.cpu_count()} cores"
-    return {"release": __version__, "code": code_hash()[:12], "machine": machine}
+    release = Version(__version__).base_version  # The hash tells development versions apart.
+    return {"release": release, "code": code_hash()[:12], "machine": machine}
 
 
 def read_results(file: Path) -> list[Record]:
