@@ -135,6 +135,7 @@ def test_standalone_api_examples_print_documented_output(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("blank_charts")
 def test_tutorials_run_and_reach_documented_accuracy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -163,6 +164,7 @@ def test_tutorials_run_and_reach_documented_accuracy(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("blank_charts")
 def test_quickstart_beats_the_clients_and_nears_pooled_training(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -183,6 +185,7 @@ def test_quickstart_beats_the_clients_and_nears_pooled_training(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("blank_charts")
 def test_generated_emotions_reach_their_recorded_accuracy(tmp_path: Path) -> None:
     result = fedkd.run("generated-emotions", {"run.output_dir": tmp_path})
@@ -238,6 +241,7 @@ def test_default_run_calls_the_functions_of_its_tour(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("blank_charts")
 def test_training_and_results_guides_print_documented_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -88,6 +88,7 @@ class TestWithRay:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("scenario", "checks"), BUILT_IN)
 def test_built_in_algorithm_passes(tmp_path, scenario, checks):
     outcomes = check_algorithm(scenario(tmp_path), checks=WITHOUT_RAY)

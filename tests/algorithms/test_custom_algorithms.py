@@ -237,6 +237,7 @@ def test_commands_that_need_a_student_are_refused(fd_run, line):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.full_clusters
 def test_tutorial_runs_and_shows_the_shipped_examples(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

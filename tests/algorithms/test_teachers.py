@@ -170,6 +170,7 @@ def test_check_refuses_an_own_function_that_would_never_run(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.full_clusters
 def test_instance_of_an_algorithm_runs_on_ray(tmp_path):
     class Local(OneShot):

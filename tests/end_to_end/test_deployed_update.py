@@ -72,6 +72,7 @@ def enroll(sites, result, job, options=""):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings(
     "ignore:One column nearly", "ignore:No site has all", "ignore:Far outside"
 )

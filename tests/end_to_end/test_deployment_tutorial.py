@@ -39,6 +39,7 @@ def without_dp(page: str) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("blank_charts")
 @pytest.mark.parametrize("has_dp", [True, False], ids=["dp", "without-dp"])
 def test_tutorial_completes_its_job_and_predicts_at_a_site(tmp_path, monkeypatch, has_dp):

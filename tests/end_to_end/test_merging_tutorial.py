@@ -23,6 +23,7 @@ def without_delays(arguments):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_tutorial_merges_saved_pipelines_and_adds_a_class(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.chdir(tmp_path)

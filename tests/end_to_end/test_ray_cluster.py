@@ -49,7 +49,7 @@ from tests.federation.step_requests import request_stage
 from tests.tiny_bert import write_tiny_bert
 from tests.topics.small_run import clustered_topics, small_topics
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.long]
 METHOD = [{"name": "cross-entropy"}]
 PLUGIN = """
 import os, time, torch

@@ -135,6 +135,7 @@ def embed(config, samples, cache_dir):
     return model.embed(samples)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["encoder", "backbone"])
 def test_head_uses_a_gpu_task_only_for_new_embeddings(kind, engine, tmp_path, monkeypatch):
     if kind == "encoder":

@@ -175,6 +175,7 @@ def test_mixed_teachers_match_inline_and_private_data_stays_in_place(deployment,
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_rounds_pretraining_and_federated_evaluation_match_inline(deployment, tmp_path):
     server = {"use_as_teacher": False, "warm_start": False, "pretrain_teachers": True}
     scenario = small(
@@ -218,6 +219,7 @@ def test_anchored_rounds_match_inline_and_skip_a_client_without_consent(deployme
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", [topic_scenario, clustered_topics])
 def test_topics_match_inline(deployment, tmp_path, scenario):
     remote, _ = run_both(deployment, scenario(tmp_path))
@@ -235,6 +237,7 @@ def kill_and_restart(folder):
 
 @pytest.mark.parametrize("seconds", [3, pytest.param(100, marks=pytest.mark.soak)])
 @pytest.mark.slow
+@pytest.mark.long
 def test_job_survives_kills_and_a_link_cut_without_resubmission(
     deployment, tmp_path, monkeypatch, seconds
 ):

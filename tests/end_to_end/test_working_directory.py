@@ -54,6 +54,7 @@ def test_results_survive_a_change_of_directory(tmp_path, monkeypatch, blank_char
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["inline", "ray"])
 def test_notebook_can_have_its_own_server_and_clients_modules(tmp_path, backend):
     (tmp_path / "server.py").write_text(NETWORK)

@@ -478,6 +478,7 @@ def test_job_sends_its_student_and_has_the_clients_evaluate_the_final_one(root, 
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_installed_fd_runs_on_loopback_with_masks_as_in_a_simulation(tmp_path, monkeypatch):
     package = tmp_path / "site/fd-1.0.dist-info"
     package.mkdir(parents=True)

@@ -83,6 +83,7 @@ def wait_until_healthy(superlink, address):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("runtime", ["simulation", "deployment"])
 def test_example_app_trains_an_accurate_student(runtime, start, tmp_path, monkeypatch):
     for index in range(2):

@@ -545,6 +545,7 @@ def test_roster_changes_take_effect_without_a_restart(server, client):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_stock_supernode_exits_with_a_pointer_to_the_strategy(server, client, tmp_path):
     command = [
         *(Path(sys.executable).with_name("flower-supernode"), "--isolation=process"),

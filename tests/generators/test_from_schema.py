@@ -114,6 +114,7 @@ def test_skewed_column_is_not_mistaken_for_another_unit(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("remedy", [None, "public rows", "typical range"])
 def test_warning_blames_queries_that_miss_the_data_and_its_remedies_work(tmp_path, remedy):
     values = np.random.default_rng(0).normal(5000, 1, 1000)

@@ -63,6 +63,7 @@ def frozen_backbone(folder):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("job", "layer"),
     [

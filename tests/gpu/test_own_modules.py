@@ -47,6 +47,7 @@ def peak_memory(function):
     return torch.cuda.max_memory_allocated()
 
 
+@pytest.mark.long
 def test_module_keeps_its_precision_and_may_name_the_device(passes, tmp_path):
     fit_student(tmp_path, MaskedExpert, {}).student.predict(X)
     sizes = torch.tensor([40], device=CUDA)

@@ -25,6 +25,7 @@ class Witness(Net):
         return super().encode(rows)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error:Training uses one core")
 @pytest.mark.parametrize("num_gpus", [4, 1])
 def test_four_workers_take_the_gpus_in_turn(num_gpus, tmp_path, monkeypatch, request):

@@ -136,6 +136,7 @@ def test_onnx_export_does_not_overwrite_other_tokenizer(tiny_bert: str, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["transformer", "lora", "encoder", "backbone", "tuned backbone"])
 def test_bfloat16_student_is_exported_in_float32(kind: str, tiny_bert: str, tmp_path: Path) -> None:
     save_checkpoint(tmp_path / "resnet")
@@ -157,6 +158,7 @@ def test_bfloat16_student_is_exported_in_float32(kind: str, tiny_bert: str, tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "layout"),
     [

@@ -47,6 +47,7 @@ def example(folder: Path) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_model_card_examples_reproduce_student_predictions_without_fedkd(tiny_bert, tmp_path):
     base, lelp = {"name": tiny_bert, "max_length": 16}, OutputLayout(2, 2, 4.0)
     folders = [

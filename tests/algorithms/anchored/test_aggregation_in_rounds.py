@@ -53,6 +53,7 @@ def predictions(folder):
     return read_arrays(folder.student(key) / "predictions.npz")["test"]
 
 
+@pytest.mark.long
 def test_each_weighting_objective_and_geometry_changes_the_student(tmp_path):
     methods = [{"weights": name} for name in ("size", "uniform", "norm", "bias")]
     methods += [{"objective": "sum"}, {"objective": "barycenter"}, {"geometry": "onehot"}]
@@ -92,6 +93,7 @@ def test_client_that_agreement_excludes_neither_teaches_nor_validates(tmp_path):
     assert anchoring_clients(folder) == set(validators(folder, 0)) == honest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", [None, "kd", {"name": "knot", "objective": "sum"}])
 def test_fit_takes_a_method_and_gives_knot_the_order_of_a_categorical(tmp_path, method):
     rows = ratings(150)

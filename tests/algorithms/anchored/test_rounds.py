@@ -59,6 +59,7 @@ def secure(tmp_path_factory) -> RunDirectory:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_default_rounds_beat_student_0_on_skewed_data(tmp_path):
     model = {"model": "mlp"}
     tables = {"data": DATA, "clients": CLIENTS, "teacher": model, "student": model}

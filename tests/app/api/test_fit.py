@@ -277,6 +277,7 @@ def test_bad_input_is_named_before_training(sites, key, value):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_example_notebook_runs_and_tabulates_each_sites_gain(monkeypatch):
     def open_brief(settings, overrides, **options):
         brief = {"data.transfer.max_samples": 300, "teacher.max_steps": 10, "student.max_steps": 30}

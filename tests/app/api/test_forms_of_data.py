@@ -92,6 +92,7 @@ def test_fit_and_run_read_the_same_type_and_rows(form):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 def test_student_of_run_predicts_from_the_form_that_it_was_trained_on(form, blank_charts):
     samples, input_type = FORMS[form]

@@ -156,6 +156,7 @@ def test_texts_keep_the_words_that_the_new_sites_lack(tmp_path, is_saved):
     assert min(recalls(child.student, texts("abc", 150, 9)).values()) > 0.85
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("epsilon", [None, 8])
 def test_images_keep_a_class_that_the_new_sites_lack(tmp_path, epsilon):
     from tests.models.tiny_backbone import save_checkpoint
@@ -188,6 +189,7 @@ def test_images_keep_a_class_that_the_new_sites_lack(tmp_path, epsilon):
         train([1, 2], "other", parent=parent)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_combined", [False, True])
 def test_encoders_keep_a_class_that_the_new_sites_lack(tmp_path, is_combined):
     from tests.tiny_bert import write_tiny_bert
@@ -206,6 +208,7 @@ def test_encoders_keep_a_class_that_the_new_sites_lack(tmp_path, is_combined):
     assert recalls(child.student, test)["c"] > recalls(parent.student, test)["c"] - 0.3 > 0.3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("epsilon", [None, 3])
 def test_gained_column_and_category_count_despite_a_heavy_parent(tmp_path, epsilon):
     def rows(size, seed, wards):
@@ -264,6 +267,7 @@ def test_cross_validation_compares_both_on_all_unseen_rows(first, tmp_path):
     assert scores.parent["new"] == 0 and scores.child["new"] > 0.8
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [

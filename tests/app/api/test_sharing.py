@@ -234,6 +234,7 @@ def test_init_writes_the_allow_list_and_leaves_the_models_to_the_methods():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_example_tabulates_the_methods_and_their_controls(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["example", *SITES, "--public", "public.csv"])
     example = runpy.run_path(str(EXAMPLE))

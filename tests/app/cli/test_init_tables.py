@@ -209,6 +209,7 @@ def accuracy(run, rows):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("change", "options"),
     [
@@ -259,6 +260,7 @@ def test_init_proposes_ordered_bins_for_a_continuous_target():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_binned_student_is_close_to_pooled_ridge_regression():
     scenario = init_table(load_diabetes(as_frame=True).frame)
     clients = split_federation(scenario.data, scenario.labels, scenario.clients, 0).clients

@@ -101,6 +101,7 @@ def named_absent(federation):
     return {client for event in shown for client in event.get("clients", ())}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("absent", ["b", "bc"])
 @pytest.mark.parametrize("name", [*ALGORITHMS.built_in(), PLUGIN])
 def test_every_algorithm_survives_an_outage(deploy, name, absent):

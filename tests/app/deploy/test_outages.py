@@ -97,6 +97,7 @@ def run_with_faults(federation, stages, faults_of):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_faults_at_every_write_of_two_clients_change_nothing(
     tmp_path, monkeypatch, undisturbed, kind
@@ -109,6 +110,7 @@ def test_faults_at_every_write_of_two_clients_change_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("every_write", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_server_faults_at_every_stage_change_nothing(

@@ -424,6 +424,7 @@ BRIEF = {"data.transfer.max_samples": 200, "student.max_steps": 20, "teacher.max
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("error:Training uses one core")
 @pytest.mark.parametrize(
     "options",

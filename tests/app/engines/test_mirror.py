@@ -262,6 +262,7 @@ def test_requests_on_other_nodes_list_no_earlier_rounds(listed, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "settings"),
     [("sharpen", {"epochs": 1}), ("consensus", {"rounds": 3}), ("anchored", {"rounds": 2})],

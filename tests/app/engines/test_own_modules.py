@@ -116,6 +116,7 @@ def test_unpicklable_function_of_an_earlier_call_keeps_no_task_in_the_driver(min
     assert in_worker(mine.constant)[1] != os.getpid()
 
 
+@pytest.mark.long
 def test_student_of_a_changed_module_does_not_depend_on_the_number_of_jobs(mine, tmp_path):
     rows = patients(120).drop(columns="ward")
     overrides = {"run.baselines": False, "algorithm.rounds": 1, "data.transfer.max_samples": 100}

@@ -317,6 +317,7 @@ def test_dp_needs_declared_ranges_and_warns_about_noise(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [

@@ -173,6 +173,7 @@ def test_rounds_include_a_plugins_own_steps_after_its_teachers(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", [FEDMD, {"name": "own-loop"}], ids=["fedmd", "own-loop"])
 def test_steps_are_the_same_on_ray(algorithm, tmp_path):
     inline = fedkd.run(scenario(tmp_path / "inline", algorithm))

@@ -84,6 +84,7 @@ def test_interval_is_refused_where_nothing_is_scored(changes):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_ray_gives_the_same_history(three_rounds, tmp_path):
     result = fedkd.run(silent(tmp_path), {"run.backend": "ray"})
     pd.testing.assert_frame_equal(result.history, three_rounds[0].history)

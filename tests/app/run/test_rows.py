@@ -38,6 +38,7 @@ def tiny(out, methods, **changes):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("changes", "methods", "algorithms"),
     [
@@ -244,6 +245,7 @@ def test_offline_knot_example_beats_its_control(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_offline_lelp_example_matches_kd_and_beats_random_subclasses(tmp_path):
     """Its page claims no gain over kd: the sign of their difference depends on the CPU."""
     results = run_offline_example("lelp", 3, tmp_path)

@@ -196,6 +196,7 @@ def test_server_takes_the_same_rows_from_every_algorithm(mixed, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
     reduced = {f"algorithm.{index}.rounds": 2 for index in (0, *range(2, 8))}  # 1 has one round
     reduced |= {"teacher.max_steps": 5, "student.max_steps": 5, "run.output_dir": str(tmp_path)}
@@ -223,6 +224,7 @@ def test_bundled_sweep_gives_one_table_and_one_plot(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_tutorial_prints_its_output_and_the_shipped_callback_logs_rounds(
     tmp_path, monkeypatch, capsys
 ):

@@ -68,6 +68,7 @@ def kill_after_one_run(folder: Path, *arguments: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_resumed_sweep_matches_uninterrupted_sweep(
     tmp_path: Path,
 ) -> None:

@@ -141,6 +141,7 @@ def test_site_with_more_bits_is_reported_as_clipped(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("black", "white"), [(0, 4095), (1000, 1080)])
 def test_student_learns_from_deep_private_and_8_bit_public_images(black, white, tmp_path):
     write(tmp_path / "private", stored(180, white, black))

@@ -138,6 +138,7 @@ def test_wrong_columns_are_refused(tmp_path, columns):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("model", ["bow", "encoder", "transformer"])
 def test_onnx_example_reproduces_the_student(tmp_path, monkeypatch, model):
     student, folder = {"model": model, "epochs": 3}, tmp_path / "student"
