@@ -83,7 +83,7 @@ def site_warnings(results: Sequence[SeedResult]) -> list[Notice]:
     if misled := [name for name in misled if name not in losing]:
         text = (
             f"The personalized model is clearly worse than the site’s own at {join_words(misled)}. "
-            "Use the shared student or the site’s own model there."
+            "Use the site’s own model there, unless the shared student scores higher."
         )
         notices.append(Notice(text, code="personalization_loses", sites=misled))
     return notices

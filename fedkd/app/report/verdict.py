@@ -185,4 +185,5 @@ def _subject(sites: SiteSummary) -> str:
 def _scope(sites: SiteSummary, prefix: str = "") -> str:
     """Say how many sites a mean covers, unless it covers all."""
     count = sites.num_averaged
-    return f"{prefix} over {count} of {len(sites.rows)} sites" if count < len(sites.rows) else ""
+    total = len(sites.rows)
+    return f"{prefix} over the scored sites ({count} of {total})" if count < total else ""

@@ -120,9 +120,12 @@ def drop_tested(train: Samples, test: Samples) -> tuple[Samples, list[Notice]]:
     own = set(train.record_keys)
     if len(own - set(test.record_keys)) <= MAX_UNTESTED * len(own):
         return train, []
+    return train.select(np.flatnonzero(~is_tested)), _describe_dropped(count)
+
+
+def _describe_dropped(count: int) -> list[Notice]:
     text = f"Left out {count:,} training samples that are also in the test set."
-    notice = Notice(text, code="train_test_overlap", shareable=True, count=count)
-    return train.select(np.flatnonzero(~is_tested)), [notice]
+    return [Notice(text, code="train_test_overlap", shareable=True, count=count)] if count else []
 
 
 def separate_tests(sources: Sequence[dict[str, Samples]], *, uses_dp: bool) -> list[Notice]:
@@ -136,14 +139,13 @@ def separate_tests(sources: Sequence[dict[str, Samples]], *, uses_dp: bool) -> l
         return []
     test = concat_datasets([splits["test"] for splits in given])
     is_shared = np.zeros(len(test), bool)
-    notices = []
+    size = sum(len(splits["train"]) for splits in sources)
     keys = set(test.record_keys)
     for splits in () if uses_dp else sources:
         if not keys.isdisjoint(splits["train"].record_keys):  # This is quick for many sources.
             is_shared |= find_copies(test, splits["train"])
-            splits["train"], found = drop_tested(splits["train"], test)
-            notices += found
+            splits["train"], _ = drop_tested(splits["train"], test)
     ends = np.cumsum([len(splits["test"]) for splits in given])
     for splits, own in zip(given, np.split(is_shared, ends[:-1]), strict=True):
         splits["test"] = splits["test"].with_columns(**{HELD_OUT_COLUMN: own})
-    return notices
+    return _describe_dropped(size - sum(len(splits["train"]) for splits in sources))
