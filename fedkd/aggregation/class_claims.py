@@ -116,6 +116,12 @@ class Claims:
         """The same, and b does not take those of a in turn."""
         return np.asarray(self.is_claimed & (self.claims - self.reverse_claims > MIN_ASYMMETRY))
 
+    def joint_claim(self, index: int, classes: BoolArray) -> float:
+        """Return a class's claim on the sum of ``classes``, from 0 (as on all samples) to 1."""
+        anchors = find_anchors(self.shares[:, classes].sum(axis=1, keepdims=True))[:, 0]
+        excess = self.shares[:, index] - self.means[index]
+        return float(anchors @ excess / (self.anchors[:, index] @ excess + TINY))
+
     def explained(self, classes: BoolArray) -> Float32Array:
         """Return how typical each sample is of any of some classes, 1 being as their anchors."""
         excess = self.excess[:, classes]

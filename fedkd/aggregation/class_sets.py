@@ -113,10 +113,11 @@ def merge_class_sets[EnsembleT: Ensemble](
     weighted = replace(weighted, prior_factors=None)
     own = ((coverage > 0) | (nesting >= 0)).astype(np.float32)
     claims = _compare(weighted, parent, own, coverage * ~is_declared)
+    doubtful: dict[int, list[int]] = {}
     if claims.is_sum:  # A site covers the coarse class that it declares, but never answers it.
         is_resolved |= (claims.means < MIN_ANSWERED) & (coverage < 1).all(axis=0)
     elif finds_nesting:
-        nesting, is_coarse = find_nesting(claims, nesting, is_kept)
+        nesting, is_coarse, doubtful = find_nesting(claims, nesting, is_kept)
         is_resolved |= is_coarse
     is_grouped = _are_grouped(nesting)
     coverage = np.where(is_grouped, 1, coverage) * ~is_resolved
@@ -148,6 +149,7 @@ def merge_class_sets[EnsembleT: Ensemble](
         tuple(found for found in confirmation.contradictions if found[0] < count),
         claims.is_sum
         and bool((claims.is_overrun[np.ix_(~is_resolved, ~is_resolved)].sum(1) > 1).any()),
+        doubtful,
     )
     return replace(predictions, consensus=consensus)
 

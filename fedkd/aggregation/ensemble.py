@@ -95,6 +95,7 @@ class Consensus:
         nesting: Their declared and found :mod:`.nesting`, of the same shape.
         contradictions: As in :class:`.class_claims.Confirmation`.
         may_be_nested: Whether a class in a secure sum takes the samples of several others.
+        doubtful: The likely members of each class that looks coarse, but is not resolved.
     """
 
     probs: Float32Array
@@ -103,6 +104,7 @@ class Consensus:
     nesting: Int64Array
     contradictions: tuple[tuple[int, int, int], ...] = ()
     may_be_nested: bool = False
+    doubtful: Mapping[int, list[int]] = field(default_factory=dict)
 
     @property
     def is_resolved(self) -> BoolArray:

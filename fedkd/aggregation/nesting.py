@@ -15,7 +15,8 @@ from fedkd.aggregation.class_claims import MAJORITY, MIN_CLAIM, TINY, Claims, fi
 MIN_RANK = 0.93  # of how well they explain its anchors, among the samples that it rejects
 MIN_EXPLAINED = 0.75  # the same, not as a rank, if no teacher has two of the finer classes
 MIN_MARGIN = 0.1  # from its median claim to the highest reverse claim
-CLEAR_EXPLAINED, CLEAR_MARGIN = 0.82, 0.33  # the same two, for its teacher's only coarse class
+# For its teacher's only coarse class: that rank, and its claim on the finer classes together.
+CLEAR_RANK, CLEAR_CLAIM = 0.97, 0.7
 MIN_MEMBER_CLAIM = 0.75  # of a coarse class's second highest, on a class that it includes
 # For `other`: how many of the classes that a teacher lacks it must claim, at how many of its
 # teachers, and their summed frequency as a multiple of its own.
@@ -24,15 +25,19 @@ MIN_LACKING, MIN_TEACHERS, FREQUENCY_RATIOS = 0.7, 0.6, (0.5, 1.5)
 
 def find_nesting(
     claims: Claims, declared: Int64Array, is_kept: BoolArray
-) -> tuple[Int64Array, BoolArray]:
-    """Complete a declared nesting, and mark the classes that this resolves.
+) -> tuple[Int64Array, BoolArray, dict[int, list[int]]]:
+    """Complete a declared nesting.
 
     Args:
         claims: The teachers' answers.
         declared: The nesting that the sites declare, shape (num_teachers, num_classes).
         is_kept: Marks the classes that include no other, shape (num_classes,).
+
+    Returns:
+        The nesting, the classes that it resolves (num_classes,), and the likely members of each
+        class that looks coarse, but not clearly enough to give it up.
     """
-    is_resolved = _find_coarse(claims, is_kept)
+    is_resolved, is_doubtful = _find_coarse(claims, is_kept)
     is_lacking = ~claims.has_class & (declared < 0) & claims.has_class.any(axis=0) & ~is_resolved
     is_rest = _find_rests(claims, is_lacking) & ~is_resolved & ~is_kept
     nesting = declared.copy()
@@ -46,11 +51,16 @@ def find_nesting(
         members = np.flatnonzero(scores.any(axis=0))
         row[members] = heads[scores[:, members].argmax(axis=0)]
         row[row[members]] = row[members]
-    return nesting, is_resolved
+    doubtful = np.flatnonzero(is_doubtful & ~is_rest).tolist()
+    return (
+        nesting,
+        is_resolved,
+        {i: np.flatnonzero(claims.is_claimed[i]).tolist() for i in doubtful},
+    )
 
 
-def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
-    """Mark the classes whose samples all belong to two or more classes of other teachers."""
+def _find_coarse(claims: Claims, is_kept: BoolArray) -> tuple[BoolArray, BoolArray]:
+    """Mark the classes whose samples all belong to several of other teachers: surely, or maybe."""
     has_class, rivals = claims.has_class, claims.are_rivals
     is_coarse, is_clear = np.zeros((2, len(is_kept)), bool)
     is_answered = claims.shares.max(axis=0) > MAJORITY
@@ -65,18 +75,18 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> BoolArray:
         anchors = find_anchors(claims.shares[order, index, None], power=8)[:, 0]
         rank = anchors @ rejected.cumsum() / (rejected.sum() + TINY)
         is_split = (has_class[:, inside].sum(axis=1) > 1) & has_class[:, ~inside].any(axis=1)
-        level = anchors @ explained[order]
-        is_covered = level > MIN_EXPLAINED
+        is_covered = anchors @ explained[order] > MIN_EXPLAINED
         is_covered &= (rivals[index] @ rivals)[inside].all()
         is_coarse[index] = (
             margin > MIN_MARGIN and rank > MIN_RANK and (is_split.any() or is_covered)
         )
-        is_clear[index] = margin > CLEAR_MARGIN and level > CLEAR_EXPLAINED
+        is_clear[index] = rank > CLEAR_RANK and claims.joint_claim(index, inside) > CLEAR_CLAIM
     # One match may be chance, since foreign samples must go somewhere.
     is_connected = (has_class & (has_class.sum(axis=0) > 1)).any(axis=1)
     has_several = (has_class & is_coarse).sum(axis=1) > 1
-    is_sure = has_class[has_several].any(axis=0) | is_clear & has_class[is_connected].any(axis=0)
-    return np.asarray(is_coarse & is_sure)
+    has_control = has_class[is_connected].any(axis=0)
+    is_sure = has_class[has_several].any(axis=0) | is_clear & has_control
+    return np.asarray(is_coarse & is_sure), np.asarray(is_coarse & ~is_sure & has_control)
 
 
 def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:

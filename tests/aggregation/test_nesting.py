@@ -5,6 +5,7 @@ import warnings
 import numpy as np
 import pandas as pd
 import pytest
+from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
 
 import fedkd
@@ -52,6 +53,34 @@ def test_coarse_classes_are_resolved(coarse):
     accuracy, message = distill([rows(seed, groups) for seed, groups in enumerate(coarse)])
     assert accuracy > 0.95
     assert all(f"'any_{g}' is resolved into {', '.join(members(g))}" in message for g in "abc")
+
+
+def merge_vehicles(gap, distance, second):
+    """Return the student and its warnings, if one site calls two makes ``gap`` apart `car`."""
+
+    def draw(seed, names=("opel", "saab", "bus", "van")):
+        rng = np.random.default_rng(seed)
+        labels = rng.integers(4, size=400)
+        centers = np.column_stack([distance * np.eye(3)[[0, 0, 1, 2]], [gap, -gap, 0, 0]])
+        return centers[labels] + rng.normal(size=(400, 4)), np.array(names)[labels]
+
+    coarse = LogisticRegression().fit(*draw(0, ("car", "car", "bus", "van")))
+    teachers = [coarse, second.fit(*draw(1)), LogisticRegression().fit(*draw(2))]
+    with pytest.warns(FedkdWarning) as caught:
+        student = fedkd.distill(teachers, draw(9)[0])
+    return student.predict(draw(10)[0]), [str(warning.message) for warning in caught]
+
+
+def test_only_coarse_class_is_resolved_into_classes_that_look_alike():
+    predicted, (message,) = merge_vehicles(0.2, 2, RandomForestClassifier(20, random_state=0))
+    assert "'car' is resolved into opel, saab" in message
+    assert set(predicted) == {"opel", "saab", "bus", "van"}
+
+
+def test_doubtful_coarse_class_is_kept_and_named():
+    predicted, (message,) = merge_vehicles(2, 1, LogisticRegression())
+    assert "'car' may include opel, saab" in message
+    assert "car" in predicted
 
 
 def test_other_gives_its_samples_to_the_classes_that_a_site_lacks():
