@@ -22,7 +22,10 @@ import sklearn.ensemble
 from safetensors.numpy import save_file
 from sentence_transformers import SentenceTransformer
 from sentence_transformers.sentence_transformer import modules
+from sklearn.feature_extraction.text import CountVectorizer
 from sklearn.linear_model import LogisticRegression
+from sklearn.naive_bayes import MultinomialNB
+from sklearn.pipeline import make_pipeline
 from sklearn.tree import DecisionTreeClassifier
 
 import fedkd
@@ -57,8 +60,8 @@ KEPT = {
     *("students/child", "students/exported", "students/encoder", "students/encoder-pairs-copy"),
     *("students/backbone", "students/topics-encoder", "students/topics", "students/transformer"),
     *("students/mlp", "students/forest", "students/binned", "students/personalized-intercept"),
-    *("students/words", "students/topic-network"),
-    *("runs/wards", "runs/dp", "runs/child", "deployments/dp"),
+    *("students/words", "students/topic-network", "students/abstain", "students/personalized-new"),
+    *("runs/wards", "runs/dp", "runs/child", "runs/nested", "deployments/dp"),
 }
 
 
@@ -190,7 +193,10 @@ def table_students():
     yield "mlp", student, "table"
     yield "threshold", student.with_rule(threshold=0.6), "table"
     yield "min-cost", student.with_rule("min-cost", cost=[[0, 3], [2, 0]]), "table"
+    yield "abstain", student.with_rule("abstain", threshold=0.6), "table"
     site = patients(150, 5)
+    wider, _ = distilled("table", MLP, classes=("well", "ill", "diabetic"))
+    yield "personalized-new", fedkd.personalize(wider, site, site.outcome), "table"
     for name, teacher in {"personalized-intercept": None, "personalized-blend": MLP}.items():
         yield name, fedkd.personalize(student, site, site.outcome, teacher), "table"
     site.to_csv("validation.csv", index=False)
@@ -346,7 +352,15 @@ def write_runs():
     options = {"student": BOW, "teachers": BOW, "algorithm": ONE_ROUND}
     later = {"north": with_new_class(150, 2), "south": with_new_class(150, 3)}
     update = {"parent": "runs/dp", "epsilon": 2, **archives.UPDATE}
+    coarse = [texts[0], texts[1].replace({"label": {"sport": "hobby", "music": "hobby"}})]
+    teachers = [
+        {"model": make_pipeline(CountVectorizer(), MultinomialNB()).fit(site.review, site.label)}
+        for site in coarse
+    ]
+    teachers[1]["label_map"] = {"hobby": ["sport", "music"]}
+    nested = options | {"teachers": teachers, "public": reviews(80, 2).review.tolist()}
     starts = {
+        "nested": ("reviews", partial(fedkd.fit, coarse, share="probabilities", **nested), small),
         "wards": ("table", partial(fedkd.run, "wards.toml"), {}),
         "dp": ("table", partial(fedkd.run, "wards.toml"), small | {"privacy.epsilon": 3}),
         "child": ("table", partial(fedkd.fit, later, "outcome", **update), QUICK),
