@@ -76,6 +76,7 @@ def test_first_example_merges_different_classes_and_exports_its_job(tmp_path, mo
     )
 
 
+@pytest.mark.long
 def test_summary_is_the_one_that_the_manual_shows(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     output = re.search(r"^```text\n(.*?)^```", page_text("results"), re.S | re.M)[1]

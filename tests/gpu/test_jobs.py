@@ -10,7 +10,7 @@ from tests.gpu.device import as_default_device, comparable_devices, leaves_no_me
 from tests.models.tiny_backbone import save_checkpoint
 from tests.tiny_bert import write_tiny_bert
 
-pytestmark = pytest.mark.gpu
+pytestmark = [pytest.mark.gpu, pytest.mark.slow, pytest.mark.long]
 NUM_SAMPLES = 400  # The clients must hold out enough for anchored rounds.
 CNN = {"model": "cnn", "channels": [2], "hidden_size": 8, "max_steps": 2}
 COMMON = {"clients.count": 2, "algorithm.rounds": 2}
@@ -62,8 +62,6 @@ def frozen_backbone(folder):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("job", "layer"),
     [
@@ -88,7 +86,6 @@ def test_job_with_rounds_matches_the_cpu(job, layer, tmp_path):
             np.testing.assert_allclose(actual[name], expected, atol=0.02, err_msg=name)
 
 
-@pytest.mark.slow
 def test_dp_sgd_keeps_the_convolutions_on_the_device(tmp_path):
     privacy = {"epsilon": 8.0, "mechanism": {"name": "dp-sgd", "steps": 2}}
     changes = images(tmp_path) | {"teacher": {"model": "cnn"}, "student": CNN, "privacy": privacy}
@@ -97,7 +94,6 @@ def test_dp_sgd_keeps_the_convolutions_on_the_device(tmp_path):
     assert passes["Conv2d", "cuda"] and not passes["Conv2d", "cpu"]
 
 
-@pytest.mark.slow
 def test_neural_topic_models_train_on_the_device(tmp_path):
     with as_default_device() as passes, leaves_no_memory():
         assert complete(tiny(tmp_path, TOPICS, {"clients.count": 2})).done

@@ -12,7 +12,7 @@ from fedkd.models.training import trainer
 from tests.gpu.device import CUDA, as_default_device
 from tests.models.own_modules import Net, X, Y, built, settings_of
 
-pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow, pytest.mark.long]
 
 
 class MaskedExpert(Net):
@@ -47,7 +47,6 @@ def peak_memory(function):
     return torch.cuda.max_memory_allocated()
 
 
-@pytest.mark.long
 def test_module_keeps_its_precision_and_may_name_the_device(passes, tmp_path):
     fit_student(tmp_path, MaskedExpert, {}).student.predict(X)
     sizes = torch.tensor([40], device=CUDA)

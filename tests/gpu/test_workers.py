@@ -12,7 +12,7 @@ from tests.gpu import fake_cuda
 from tests.gpu.device import as_default_device
 from tests.models.own_modules import Net, X, Y
 
-pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+pytestmark = [pytest.mark.gpu, pytest.mark.slow, pytest.mark.long]
 
 
 class Witness(Net):
@@ -25,7 +25,6 @@ class Witness(Net):
         return super().encode(rows)
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("error:Training uses one core")
 @pytest.mark.parametrize("num_gpus", [4, 1])
 def test_four_workers_take_the_gpus_in_turn(num_gpus, tmp_path, monkeypatch, request):

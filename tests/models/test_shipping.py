@@ -308,6 +308,7 @@ def test_onnx_example_tokenizes_like_the_student(family, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", [MINILM, DISTILBERT])
 def test_real_student_is_served_by_pipeline_and_onnx_without_fedkd(name, tmp_path):
     settings = {"model": "transformer", "name": from_hub(name), "max_steps": 3, "max_length": 64}
