@@ -167,13 +167,13 @@ def test_run_scores_its_coarse_site_on_summed_probabilities(tmp_path, masked):
     assert not codes & {"lost_classes", "unprotected_classes", "few_public_samples"}
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 def test_masked_run_says_first_that_it_cannot_see_a_nesting(tmp_path):
     result = fit(tmp_path, {}, **{"privacy.secure_aggregation": True, "run.baselines": False})
     assert result.warnings[0].code == "unprotected_classes"
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["coarse", "rest"])
 def test_teachers_that_the_run_trains_are_resolved_too(tmp_path, kind):
     sites = {
@@ -185,7 +185,7 @@ def test_teachers_that_the_run_trains_are_resolved_too(tmp_path, kind):
     assert np.mean(result.student.predict(test[COLUMNS]) == test["label"]) > 0.9
 
 
-@pytest.mark.whole_run
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [3, 5])
 def test_class_in_the_middle_of_a_scale_is_no_other(tmp_path, steps):
     rng = np.random.default_rng(0)

@@ -132,6 +132,7 @@ def test_shared_encoder_gets_one_warning_whose_figures_are_not_shared(bert, tmp_
     assert not any(map(str.isdigit, warning.shareable))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["folder", "pipeline", "zero-shot"])
 def test_distill_checks_the_tokenizers_of_its_teachers(bert, route):
     teacher = bert

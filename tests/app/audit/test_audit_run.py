@@ -152,6 +152,7 @@ def test_audit_fails_if_attack_exceeds_claimed_epsilon(audited, tmp_path, capsys
     assert len(capsys.readouterr().out) > len(without_violations)
 
 
+@pytest.mark.slow
 def test_audit_skips_membership_inference_without_client_directories(audited, tmp_path):
     finished, _ = audited
     folder = tmp_path / "0"

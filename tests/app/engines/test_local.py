@@ -62,6 +62,7 @@ def test_clients_keep_their_workers_and_a_lone_task_stays_in_the_driver(engine):
     assert list(run_tasks([Task(os.getpid, ())])) == [os.getpid()]
 
 
+@pytest.mark.slow
 def test_fork_server_has_no_threads(engine):
     assert psutil.Process(in_worker(os.getppid)).num_threads() == 1
 

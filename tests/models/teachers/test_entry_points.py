@@ -125,9 +125,12 @@ KINDS = [
     *("adapter", "adapter directory", "adapter pipeline", "function"),
     *("setfit", "setfit on indices", "setfit on strings"),
 ]
+SLOW_KINDS = ("pipeline", "zero-shot", "zero-shot multi-label", "adapter", "adapter pipeline")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "kind", [pytest.param(k, marks=pytest.mark.slow if k in SLOW_KINDS else ()) for k in KINDS]
+)
 def test_distill_matches_the_classes_of_every_kind_of_teacher_by_name(kind):
     teacher, label_map, expected = make(kind)
     assert expected.std().min() > 1e-3
@@ -169,6 +172,7 @@ def test_clients_match_the_classes_of_every_kind_of_teacher_by_name(kind, entry_
     np.testing.assert_allclose(actual, expected[CLASSES], atol=1e-5)
 
 
+@pytest.mark.slow
 def test_pipeline_truncates_to_the_positions_of_its_model_and_keeps_its_mode():
     model = load()
     teacher = pipeline("text-classification", model, tokenizer="model")
@@ -179,6 +183,7 @@ def test_pipeline_truncates_to_the_positions_of_its_model_and_keeps_its_mode():
     assert model.training
 
 
+@pytest.mark.slow
 def test_pipeline_uses_its_own_tokenizer_arguments():
     load()
     teacher = pipeline("text-classification", "model", max_length=4, truncation=True, top_k=None)
@@ -209,6 +214,7 @@ def test_pipeline_with_unknown_internals_is_called_itself(kind, monkeypatch):
     np.testing.assert_allclose(soft_labels(teacher), expected[CLASSES], atol=1e-5)
 
 
+@pytest.mark.slow
 def test_zero_shot_pipeline_needs_candidate_labels():
     load(["entailment", "neutral", "contradiction"])
     create = partial(pipeline, "zero-shot-classification", "model")
@@ -217,12 +223,14 @@ def test_zero_shot_pipeline_needs_candidate_labels():
     soft_labels(create(candidate_labels=CLASSES))
 
 
+@pytest.mark.slow
 def test_untrained_adapter_is_refused():
     with raises(ModelError, key="teachers[0]", code="untrained_adapter"):
         soft_labels(adapter(load(), trained=False))
     soft_labels(adapter(load()))
 
 
+@pytest.mark.slow
 def test_adapter_with_new_tokens_needs_its_tokenizer():
     model = load()
     tokenizer = AutoTokenizer.from_pretrained("model")

@@ -265,6 +265,7 @@ def test_deployed_site_gives_a_function_only_the_jobs_own_texts(tmp_path):
     np.testing.assert_allclose(reply[ARRAYS]["probs"].numpy(), pd.DataFrame(own), atol=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("labels", [[0, 1, 3], ["b", "c", "a"]])
 def test_renumbered_classes_are_matched_with_the_sites_labels(labels):
     rng = np.random.default_rng(0)
