@@ -64,7 +64,8 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> tuple[BoolArray, BoolArr
     has_class, rivals = claims.has_class, claims.are_rivals
     is_coarse, is_clear = np.zeros((2, len(is_kept)), bool)
     is_answered = claims.shares.max(axis=0) > MAJORITY
-    for index in np.flatnonzero((claims.is_claimed.sum(axis=1) > 1) & is_answered & ~is_kept):
+    is_candidate = (claims.is_claimed.sum(axis=1) > 1) & is_answered & ~is_kept
+    for index in np.flatnonzero(is_candidate).tolist():
         inside = claims.is_claimed[index]
         margin = (
             np.median(claims.claims[index, inside]) - claims.reverse_claims[index, inside].max()
