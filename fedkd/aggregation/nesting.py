@@ -17,6 +17,8 @@ MIN_EXPLAINED = 0.75  # the same, not as a rank, if no teacher has two of the fi
 MIN_MARGIN = 0.1  # from its median claim to the highest reverse claim
 # For its teacher's only coarse class: that rank, and its claim on the finer classes together.
 CLEAR_RANK, CLEAR_CLAIM = 0.97, 0.7
+# Instead, if no teacher has two of them, since a class that attracts all foreign samples passes.
+CLEAR_EXPLAINED, CLEAR_MARGIN = 0.82, 0.33
 MIN_MEMBER_CLAIM = 0.75  # of a coarse class's second highest, on a class that it includes
 # For `other`: how many of the classes that a teacher lacks it must claim, at how many of its
 # teachers, and their summed frequency as a multiple of its own.
@@ -76,12 +78,17 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> tuple[BoolArray, BoolArr
         anchors = find_anchors(claims.shares[order, index, None], power=8)[:, 0]
         rank = anchors @ rejected.cumsum() / (rejected.sum() + TINY)
         is_split = (has_class[:, inside].sum(axis=1) > 1) & has_class[:, ~inside].any(axis=1)
-        is_covered = anchors @ explained[order] > MIN_EXPLAINED
+        level = anchors @ explained[order]
+        is_covered = level > MIN_EXPLAINED
         is_covered &= (rivals[index] @ rivals)[inside].all()
         is_coarse[index] = (
             margin > MIN_MARGIN and rank > MIN_RANK and (is_split.any() or is_covered)
         )
-        is_clear[index] = rank > CLEAR_RANK and claims.joint_claim(index, inside) > CLEAR_CLAIM
+        is_clear[index] = (
+            rank > CLEAR_RANK and claims.joint_claim(index, inside) > CLEAR_CLAIM
+            if is_split.any()
+            else margin > CLEAR_MARGIN and level > CLEAR_EXPLAINED
+        )
     # One match may be chance, since foreign samples must go somewhere.
     is_connected = (has_class & (has_class.sum(axis=0) > 1)).any(axis=1)
     has_several = (has_class & is_coarse).sum(axis=1) > 1
