@@ -170,13 +170,17 @@ def measure(case: str, run: str, seed: int) -> Record:
 
 
 def _rounds_table(results: Results) -> str:
+    def read_curves(case: str, run: str) -> list[list[float]]:
+        """Return each seed's ten accuracies. A run that ends early keeps its last one."""
+        return [(r["rounds"] + r["rounds"][-1:] * 9)[:10] for r in results.of(case, run)]
+
     def cell(case: str, run: str) -> str:
-        curves = [record["rounds"] for record in results.of(case, run)]
+        curves = read_curves(case, run)
         columns = ([curve[4] for curve in curves], [curve[9] for curve in curves])
         return " / ".join(map(format_mean, columns))
 
     def best(case: str) -> str:
-        curves = (record["rounds"] for record in results.of(case, "every-change"))
+        curves = read_curves(case, "every-change")
         return format_mean([max(map(fmean, zip(*curves, strict=True)))])
 
     rows = [[TITLES[c], *(cell(c, run) for run in NOISY_RUNS), best(c)] for c in NOISY_CASES]
