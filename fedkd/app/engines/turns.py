@@ -17,13 +17,15 @@ from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from fedkd._utils.locks import PAUSE, POLL_SECONDS
+from fedkd._utils.locks import PAUSE
 from fedkd._utils.random_state import own_random_state
 from fedkd.federation.tasks import ENGINE, Engine, use_engine
 from fedkd.models.determinism import save_thread_limits
 
 MAX_CONCURRENT_RUNS = 16  # trials of a sweep, seeds of a trial, or rows of a seed
 MAX_TOTAL_RUNS = 256  # Their product is limited too, since each run holds its data in memory.
+# A signal that arrives just before a wait begins is handled only at its end.
+_WAIT_SECONDS = 0.25
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,9 +82,8 @@ class TurnTakingEngine(Engine):
         try:
             for future in [threads.submit(copy_context().run, call, *args) for args in calls]:
                 with self._yield_turn():
-                    # A signal that arrives just before a wait begins is handled only at its end.
                     while not future.done():
-                        wait([future], POLL_SECONDS)
+                        wait([future], _WAIT_SECONDS)
                 yield future.result()
         except KeyboardInterrupt, SystemExit:
             self.stopped.set()

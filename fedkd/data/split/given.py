@@ -72,7 +72,14 @@ def describe_unused(origin: str, split: str, count: int) -> Notice:
 def read_splits(
     resolved: ResolvedSource, columns: ColumnNames, splits: Sequence[str], seed: int = 0
 ) -> Source:
-    """Like ``read_source``, but a column may divide the training split. It is then no input."""
+    """Like ``read_source``, but a column may divide the training split. It is then no input.
+
+    Args:
+        resolved: The source.
+        columns: The names of its columns.
+        splits: The splits to read.
+        seed: As in ``read_source``.
+    """
     columns = replace(columns, finds_splits=True)
     source = read_source(resolved, columns, splits, seed)
     names = _split_columns(source.tables["train"].annotations)
