@@ -85,7 +85,6 @@ def test_tutorial_shows_the_bundled_schema() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.long
 @pytest.mark.usefixtures("blank_charts")
 def test_tutorial_deploys_a_private_job_and_no_patient_reaches_the_server(tmp_path, monkeypatch):
     dataset = tmp_path / "data" / "heart_disease"
