@@ -9,7 +9,7 @@ for the samples that remain.
 import numpy as np
 
 from fedkd._utils.arrays import BoolArray, Int64Array
-from fedkd.aggregation.class_claims import MAJORITY, MIN_CLAIM, TINY, Claims, find_anchors
+from fedkd.aggregation.class_claims import MAJORITY, TINY, Claims, find_anchors
 
 # A class that merely attracts foreign samples has its own too, which finer classes do not explain.
 MIN_RANK = 0.93  # of how well they explain its anchors, among the samples that it rejects
@@ -20,9 +20,10 @@ CLEAR_RANK, CLEAR_CLAIM = 0.97, 0.7
 # Instead, if no teacher has two of them, since a class that attracts all foreign samples passes.
 CLEAR_EXPLAINED, CLEAR_MARGIN = 0.82, 0.33
 MIN_MEMBER_CLAIM = 0.75  # of a coarse class's second highest, on a class that it includes
-# For `other`: how many of the classes that a teacher lacks it must claim, at how many of its
-# teachers, and their summed frequency as a multiple of its own.
-MIN_LACKING, MIN_TEACHERS, FREQUENCY_RATIOS = 0.7, 0.6, (0.5, 1.5)
+# For `other`: its mean claim on the classes that its teachers lack, and the fraction of its answers
+# that all of them give. They agree about a real class, also if it attracts foreign samples.
+MIN_REST_CLAIM, MAX_AGREEMENT = 0.7, 0.6
+MAX_CHANCE = 0.01  # that all lacking classes go to one class, if some sites lack classes without it
 
 
 def find_nesting(
@@ -41,7 +42,9 @@ def find_nesting(
     """
     is_resolved, is_doubtful = _find_coarse(claims, is_kept)
     is_lacking = ~claims.has_class & (declared < 0) & claims.has_class.any(axis=0) & ~is_resolved
-    is_rest = _find_rests(claims, is_lacking) & ~is_resolved & ~is_kept
+    is_rest, may_be_rest = (
+        found & ~is_resolved & ~is_kept for found in _find_rests(claims, is_lacking)
+    )
     nesting = declared.copy()
     for row, own, lacking in zip(nesting, claims.has_class, is_lacking, strict=True):
         heads = np.flatnonzero(own & (is_resolved | is_rest))
@@ -53,12 +56,10 @@ def find_nesting(
         members = np.flatnonzero(scores.any(axis=0))
         row[members] = heads[scores[:, members].argmax(axis=0)]
         row[row[members]] = row[members]
-    doubtful = np.flatnonzero(is_doubtful & ~is_rest).tolist()
-    return (
-        nesting,
-        is_resolved,
-        {i: np.flatnonzero(claims.is_claimed[i]).tolist() for i in doubtful},
-    )
+    likely = claims.is_claimed & (is_doubtful & ~is_rest)[:, None]
+    likely[may_be_rest] = claims.has_class[:, may_be_rest].T @ is_lacking
+    heads = np.flatnonzero(likely.any(axis=1))
+    return nesting, is_resolved, {i: np.flatnonzero(likely[i]).tolist() for i in heads.tolist()}
 
 
 def _find_coarse(claims: Claims, is_kept: BoolArray) -> tuple[BoolArray, BoolArray]:
@@ -97,21 +98,28 @@ def _find_coarse(claims: Claims, is_kept: BoolArray) -> tuple[BoolArray, BoolArr
     return np.asarray(is_coarse & is_sure), np.asarray(is_coarse & ~is_sure & has_control)
 
 
-def _find_rests(claims: Claims, is_lacking: BoolArray) -> BoolArray:
-    """Mark the classes that most of their teachers answer for the classes that they lack."""
-    votes = np.zeros(is_lacking.shape[1])
+def _find_rests(claims: Claims, is_lacking: BoolArray) -> tuple[BoolArray, BoolArray]:
+    """Mark the classes that their teachers answer for the classes they lack: surely, or maybe."""
+    has_class = claims.has_class
     # A single class that a teacher lacks has to go somewhere, so that shows nothing.
-    can_vote = (is_lacking.sum(axis=1) > 1) & (claims.has_class.sum(axis=1) > 1)
+    can_vote = (is_lacking.sum(axis=1) > 1) & (has_class.sum(axis=1) > 1)
+    claimed, answered, log_chance = np.zeros((3, has_class.shape[1]))
+    agreed = np.ones_like(claims.shares)
     for index in np.flatnonzero(can_vote).tolist():
-        own, lacking = claims.has_class[index], is_lacking[index]
+        own, lacking = has_class[index], is_lacking[index]
         probs = claims.read(index)[:, own]
         responses = probs.T @ claims.anchors
         on_rivals = responses[:, own][~np.eye(own.sum(), dtype=bool)].reshape(own.sum(), -1)
-        base = np.median(on_rivals, axis=1, keepdims=True)
-        levels = (find_anchors(probs) * probs).sum(axis=0)[:, None]
-        is_claimed = responses[:, lacking] - base > MIN_CLAIM * (levels - base)
-        ratios = claims.means[lacking].sum() / (probs.mean(axis=0) + TINY)
-        is_as_frequent = (FREQUENCY_RATIOS[0] < ratios) & (ratios < FREQUENCY_RATIOS[1])
-        votes[own] += (is_claimed.mean(axis=1) >= MIN_LACKING) & is_as_frequent
-    voters = claims.has_class[can_vote].sum(axis=0)
-    return np.asarray((votes > 1) & (votes > MIN_TEACHERS * voters))
+        base = np.median(on_rivals, axis=1)
+        span = (find_anchors(probs) * probs).sum(axis=0) - base + TINY
+        claimed[own] += ((responses[:, lacking].T - base) / span).clip(0, 1).mean(axis=0)
+        answers = ((probs - base) / span).clip(0, 1)
+        answered[own] += answers.mean(axis=0)
+        agreed[:, own] = np.minimum(agreed[:, own], answers)
+        log_chance[own] -= lacking.sum() * np.log(own.sum())
+    voters = has_class[can_vote].sum(axis=0)
+    is_rest = (voters > 1) & (claimed >= MIN_REST_CLAIM * voters)
+    is_rest &= agreed.mean(axis=0) * voters < MAX_AGREEMENT * answered
+    is_everywhere = (has_class | (is_lacking.sum(axis=1) < 2)[:, None]).all(axis=0)
+    is_sure = is_everywhere | (log_chance < np.log(MAX_CHANCE))
+    return np.asarray(is_rest & is_sure), np.asarray(is_rest & ~is_sure)

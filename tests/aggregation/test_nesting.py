@@ -9,6 +9,8 @@ from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
 
 import fedkd
+from fedkd.aggregation.class_claims import Claims
+from fedkd.aggregation.nesting import find_nesting
 from fedkd.errors import ArgumentError, FedkdWarning, ModelError
 from fedkd.metrics.nested_classes import sum_by_site
 from fedkd.results.seed_result import read_result
@@ -87,6 +89,44 @@ def test_other_gives_its_samples_to_the_classes_that_a_site_lacks():
     accuracy, message = distill([rows(s, rest=r) for s, r in enumerate(["ab", "bc", "ac"])])
     assert accuracy > 0.9
     assert "'other' includes the classes that its site lacks" in message
+
+
+def find_rests(points, sites):
+    """Return the sure and the doubtful `other`s, if each site maps some of the ``points``."""
+    rng = np.random.default_rng(0)
+    names = sorted({name for site in sites for name in site.values()})
+    labels = rng.choice(list(points), 1200)
+    inputs = np.array([points[label] for label in labels]) + rng.normal(size=(1200, 2))
+    answers = []
+    for site in sites:
+        known = np.isin(labels, list(site)) & (rng.random(1200) < 0.3)
+        model = LogisticRegression().fit(inputs[known], [site[name] for name in labels[known]])
+        probs = pd.DataFrame(model.predict_proba(inputs), columns=model.classes_)
+        answers.append(probs.reindex(columns=names, fill_value=0).to_numpy(np.float32))
+    claims = Claims(answers.__getitem__, np.float32([probs.any(axis=0) for probs in answers]))
+    declared = np.full(claims.coverage.shape, -1)
+    nesting, _, doubtful = find_nesting(claims, declared, np.zeros(len(names), bool))
+    return {names[i] for i in nesting[nesting >= 0]}, {names[i] for i in doubtful}
+
+
+def test_class_between_the_others_is_no_other_if_sites_merely_lack_classes():
+    points = {"poor": (-6, 0), "fair": (0, 0), "good": (0, -6), "best": (6, 0)}
+    pairs = [("good", "best"), ("poor", "good"), ("fair", "best"), ("fair", "poor")]
+    sure, _ = find_rests(points, [{name: name for name in pair} for pair in pairs])
+    assert not sure
+
+
+def test_other_of_few_small_sites_is_doubtful_beside_sites_that_lack_classes_without_it():
+    points = {"a": (-6, 0), "b": (0, 6), "c": (6, 0), "d": (0, -6)}
+    sites = [{name: name if name in own else "other" for name in points} for own in ("ab", "cd")]
+    assert find_rests(points, sites) == ({"other"}, set())
+    assert find_rests(points, [*sites, {"a": "a", "c": "c"}]) == (set(), {"other"})
+
+
+def test_other_is_found_although_two_classes_look_alike():
+    points = {"bus": (-6, 0), "van": (0, 6), "opel": (6, 0), "saab": (6.3, 0)}
+    sites = [dict.fromkeys(points, "other") | {name: name} for name in points]
+    assert find_rests(points, sites) == ({"other"}, set())
 
 
 def test_other_of_a_single_site_keeps_the_samples_that_no_site_names():
