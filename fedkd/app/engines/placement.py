@@ -38,7 +38,7 @@ class Demand(NamedTuple):
     """The need for one resource: its scenario key, its value and the amount in Ray's units."""
 
     key: str
-    value: float
+    value: float | str
     amount: float
 
 
@@ -131,6 +131,8 @@ def _configured(
     request = {}
     for name, (field, unit) in _RAY_UNITS.items():
         request[name] = Demand(f"run.resources.{role}.{field}", defaults[name], defaults[name])
+        if name == "GPU" and run.device == "cuda":
+            request[name] = Demand("run.device", run.device, num_gpus)
         for path, table in tables.items():
             if (value := getattr(table, field, None)) is not None:
                 request[name] = Demand(f"{path}.{field}", value, value * unit)
@@ -301,18 +303,11 @@ def _check_fits(scenario: AnyScenario, machine: MachineResources) -> None:
         request = ray_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
         if frozen_encoder(ModelSpec(**model)):
             request |= embedding_request(scenario.run, role, model, has_gpus=bool(machine.gpus))
-        if request["GPU"].amount and not machine.gpus and scenario.run.device == "cuda":
-            raise ScenarioError(
-                "$key is $value, but this machine has no GPU.",
-                key="run.device",
-                value="cuda",
-                hint="Remove it, or set `run.resources.address` to use a Ray cluster.",
-            )
         if shortage := find_shortage(request, [node]):
             raise ScenarioError(
                 f"$key is $value, but this machine has {machine.cores} cores, {node['GPU']} GPUs "
                 f"and {machine.memory / 1e9:.0f} GB of memory.",
                 key=shortage.key,
                 value=shortage.value,
-                hint="Lower it, or set `run.resources.address` to use a Ray cluster.",
+                hint="Change it, or set `run.resources.address` to use a Ray cluster.",
             )

@@ -256,13 +256,13 @@ class RayEngine(TurnTakingEngine):
         if shortage is None:
             item.last_feasible = time.monotonic()
             return
-        log_status("Ray", f"waiting for a node with {shortage.key} = {shortage.value:g}")
+        log_status("Ray", f"waiting for a node with {shortage.key} = {shortage.value}")
         if time.monotonic() - item.last_feasible > self.config.timeout:
             raise EngineError(
                 f"$key is $value, but no such Ray node joined within {self.config.timeout:g} s.",
                 key=shortage.key,
                 value=shortage.value,
-                hint="Lower it, add a node, or raise `run.timeout` to wait longer for autoscaling.",
+                hint="Change it, add a node, or raise `run.timeout` to wait for autoscaling.",
             )
 
 
