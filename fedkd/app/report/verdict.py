@@ -86,9 +86,12 @@ def _describe_all_classes(every: SiteSummary) -> Notice:
     losses = _name_losers(every, STUDENT, "and" if gain.mean < 0 else "but")
     if len(every.names(STUDENT, "gains")) == len(every.rows) > 1:
         losses = ", and every site gains"
+    own, student = (format_score(mean, model, "accuracy") for model in (OWN, STUDENT))
+    change = "lowers" if gain.mean < 0 else "raises"
+    change, amount = ("leaves", f"at {own}") if own == student else (change, _from_to(every))
     text = (
-        f"On {classes}, joining {'lowers' if gain.mean < 0 else 'raises'} {_subject(every)}’s "
-        f"accuracy {_from_to(every)}{_scope(every, ' on average')}{caveat}{losses}."
+        f"On {classes}, joining {change} {_subject(every)}’s accuracy "
+        f"{amount}{_scope(every, ' on average')}{caveat * (own != student)}{losses}."
     )
     losing = every.names(STUDENT, "loses")
     return Notice(text, code="site_gain", gain=gain.mean, losing=losing, verdict=verdict)

@@ -51,6 +51,13 @@ def figures(text):
     return [float(number) for number in re.findall(r"\d\.\d+", text)]
 
 
+def test_tie_on_all_classes_is_neither_raised_nor_lowered():
+    sites = {"north": site(0), "south": site(2)}
+    for (outcomes,) in sites.values():
+        outcomes["pooled_student"] = outcomes["pooled_hits"] = outcomes["pooled_own"]
+    assert "leaves a site’s accuracy at 0.500." in site_headline(summarize(**sites))[0]
+
+
 def test_verdict_opens_with_all_classes_and_restricts_the_student_on_own_ones():
     sites = summarize(north=site(0), south=site(2))
     every, new, own = verdict = site_headline(sites)
