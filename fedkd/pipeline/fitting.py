@@ -172,6 +172,8 @@ def fit_student(
     data = setup.transfer_inputs(student, train)
     loss = _checked_loss(method, targets)
     settings = setup.model
+    if setup.init_from is None:
+        settings = settings.sized_for(len(train), are_labeled=False)
 
     def fit_stage(
         trained: Classifier,

@@ -14,9 +14,11 @@ from fedkd.config import PositiveInt
 from fedkd.models.base import (
     BIN_TENSORS,
     BatchSize,
+    Epochs,
     LearningRate,
     Patience,
     TrainableModel,
+    epochs_field,
 )
 from fedkd.models.serialization import read_metadata, read_weights
 from fedkd.models.tabular.preprocessing import TableEncoder
@@ -29,6 +31,7 @@ OPEN_SET_EPOCHS = 4
 MIN_OPEN_SET_STEPS = 50
 SMALL_CLIENT_STEPS_PER_CLASS = 45
 MAX_SMALL_CLIENT_STEPS = 150
+SOFT_LABEL_STEPS = 1500  # A shorter schedule decays before a student has learned what trees know.
 
 
 class MLP(TrainableModel):
@@ -42,6 +45,11 @@ class MLP(TrainableModel):
     vocab_weight_names = BIN_TENSORS
 
     model: Literal["mlp"] = "mlp"
+    epochs: Epochs = Field(
+        None,
+        description=f"{epochs_field(TrainableModel.default_epochs).description} A student that "
+        f"learns in one round has {SOFT_LABEL_STEPS:,}.",
+    )
     learning_rate: LearningRate = 0.01
     batch_size: BatchSize = 256
     patience: Patience = 6
@@ -78,6 +86,11 @@ class MLP(TrainableModel):
             return settings
         steps = min(SMALL_CLIENT_STEPS_PER_CLASS * num_classes, MAX_SMALL_CLIENT_STEPS)
         return self.model_copy(update={"max_steps": steps})
+
+    def required_steps(self, epoch_steps: int) -> int:
+        """Return the shortest default schedule. Soft labels have less noise to overfit."""
+        steps = super().required_steps(epoch_steps)
+        return SOFT_LABEL_STEPS if steps and not (self._are_labeled or self.epochs) else steps
 
     def open_set_steps(self, num_samples: int) -> int:
         """Return the length of an open-set model's schedule, too short to memorize its samples."""

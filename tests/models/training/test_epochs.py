@@ -141,3 +141,10 @@ def test_writing_the_default_number_of_epochs_does_not_reuse_a_cached_model(name
     default = MODELS.parse({"model": name}, "teacher")
     written = MODELS.parse({"model": name, "epochs": default.max_epochs}, "teacher")
     assert digest(default) != digest(written)
+
+
+@pytest.mark.parametrize(("student", "steps"), [({}, 1500), ({"epochs": 7}, 7)])
+def test_new_table_student_has_a_longer_schedule_than_labels_would_get(schedules, student, steps):
+    rows = IMAGES.reshape(150, -1)[:, :4] / 255
+    fedkd.distill([lambda x: np.eye(2)[LABELS[: len(x)]]], rows, student={"model": "mlp"} | student)
+    assert {planned for _, _, planned in schedules} == {steps}
