@@ -6,6 +6,8 @@ import numpy as np
 
 from fedkd._utils.arrays import AnyArray, BoolArray
 
+TINY = 1e-12
+
 
 def coarse_labels(labels: AnyArray, nesting: AnyArray | None) -> Iterator[tuple[int, BoolArray]]:
     """Yield each class that includes others at a site, and those, unless its labels have them.
@@ -60,6 +62,34 @@ def divide_nested(probs: AnyArray, nesting: AnyArray | None) -> AnyArray:
     for head, members in coarse_labels(np.empty(0), nesting):
         probs = probs + probs[:, [head]] * members / members.sum()
         probs[:, head] = 0
+    return probs
+
+
+def refine_coarse(probs: AnyArray, nesting: AnyArray | None) -> AnyArray:
+    """Move the coarse outputs of a model that learned all sites' labels to the finer classes.
+
+    They are divided as the finer outputs are. A class whose members differ between sites, such as
+    ``other``, keeps what the sites that lack each member do not account for.
+
+    Example:
+        >>> refine_coarse(np.array([[0.4, 0.1, 0.3, 0.2]]), np.array([[0, 0, 0, -1]]))
+        array([[0. , 0.2, 0.6, 0.2]])
+        >>> refine_coarse(np.array([[0.6, 0.1, 0.3]]), np.array([[0, 0, -1], [0, -1, 0]]))
+        array([[0.2, 0.2, 0.6]])
+    """
+    if nesting is None:
+        return probs
+    probs = probs.copy()
+    for head in np.flatnonzero(mark_coarse(nesting)):
+        is_member = (nesting == head) & (np.arange(probs.shape[1]) != head)
+        members, lacking = is_member.any(axis=0), is_member.mean(axis=0)
+        is_rest = len(np.unique(is_member[is_member.any(axis=1)], axis=0)) > 1
+        odds = lacking / (1 - lacking).clip(TINY) if is_rest else 1
+        shares = (probs * odds)[:, members] + TINY
+        total = shares.sum(axis=1)
+        moved = np.minimum(probs[:, head], total if is_rest else 1)
+        probs[:, members] += shares * (moved / total)[:, None]
+        probs[:, head] -= moved
     return probs
 
 

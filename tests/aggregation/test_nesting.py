@@ -201,7 +201,7 @@ def test_run_scores_its_coarse_site_on_summed_probabilities(tmp_path, masked):
     assert np.mean(result.student.predict(test[COLUMNS]) == test["label"]) > 0.95
     assert result.sites.loc["north", ["student", "personalized"]].min() > 0.95
     assert read_result(result.seeds[0]).client_evaluation["scores"]["accuracy"] > 0.9
-    assert "On all 9 classes" in result.verdict[0]
+    assert "On all 9 fine classes" in result.verdict[0]
     codes = {warning.code for warning in result.warnings}
     assert ("nested_classes" in codes) != masked
     assert not codes & {"lost_classes", "unprotected_classes", "few_public_samples"}

@@ -49,7 +49,7 @@ from fedkd.federation.privacy.keystream import NoiseKey, read_noise_secret
 from fedkd.federation.run_directory import RunDirectory
 from fedkd.federation.tasks import Task, TaskSource, coordinate, run_tasks
 from fedkd.metrics.client_accuracy import mean_over_clients
-from fedkd.metrics.nested_classes import sum_by_site
+from fedkd.metrics.nested_classes import refine_coarse, sum_by_site
 from fedkd.metrics.scores import (
     decision_scores,
 )
@@ -93,8 +93,9 @@ def add_baselines(scenario: Scenario, seed: int, folder: RunDirectory) -> None:
     if "by_site" in (pooled := stored.get(CENTRALIZED_BASELINE, {})):
         baselines[SITE_EFFECT_BASELINE] = pooled["by_site"].astype(np.float64)
     predictions = read_arrays(folder.predictions_file)
-    labels = predictions["y_true"], predictions["client"], predictions.get("nesting")
-    baselines = {key: sum_by_site(probs, *labels) for key, probs in baselines.items()}
+    nesting = predictions.get("nesting")
+    labels = predictions["y_true"], predictions["client"], nesting
+    baselines = {k: sum_by_site(refine_coarse(p, nesting), *labels) for k, p in baselines.items()}
     for key, probs in baselines.items():
         predictions[f"probs/{key}"] = probs.astype(folder.predictions_dtype)
     write_arrays(folder.predictions_file, predictions)

@@ -95,8 +95,10 @@ def _score_classes(folds: Sequence[Outcomes], *, only_new: bool) -> dict[str, An
     folds = [fold if "pooled_label" in fold else _pool_own_samples(fold) for fold in folds]
     pooled = _concatenate(folds)
     is_fine = ~folds[0].get("is_coarse", np.zeros_like(folds[0]["classes"]))
-    is_new = np.concatenate([(~f["classes"] & is_fine)[f["pooled_label"]] for f in folds])
-    rows = is_new if only_new else np.ones_like(is_new)
+    # A coarse label cannot show whether a model finds the right class.
+    rows = np.concatenate(
+        [(is_fine & ~(f["classes"] & only_new))[f["pooled_label"]] for f in folds]
+    )
     hits = {model: pooled[key][rows] for model, key in POOLED_HITS.items() if key in pooled}
     comparison = compare_hits(hits, encode_groups(_name_groups(folds, "pooled_group"))[rows])
     is_own = np.any([fold["classes"] for fold in folds], axis=0)

@@ -77,7 +77,8 @@ def _describe_all_classes(every: SiteSummary) -> Notice:
     """Compare the sites' own models with the student on the samples of all classes."""
     mean = every.mean
     gain = mean.gain(STUDENT, "accuracy")
-    classes = f"all {round(every.rows[0].num_classes)} classes"  # without coarse ones
+    count = round(every.rows[0].num_classes)
+    classes = f"all {count} {'fine ' * (count < len(every.class_names))}classes"
     if gain is None:
         text = f"{_describe_student(every, f' on {classes}')}{_explain_no_gain(every)}."
         return Notice(text, code="site_gain", gain=None, losing=[])

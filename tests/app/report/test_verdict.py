@@ -58,6 +58,15 @@ def test_tie_on_all_classes_is_neither_raised_nor_lowered():
     assert "leaves a site’s accuracy at 0.500." in site_headline(summarize(**sites))[0]
 
 
+def test_samples_with_a_coarse_label_do_not_count_for_all_classes():
+    sites = {"north": site(0), "south": site(2)}
+    for (outcomes,) in sites.values():
+        outcomes["is_coarse"] = np.arange(4) == 3
+        outcomes["pooled_student"] = outcomes["pooled_hits"] = ALL == 3
+    every = site_headline(summarize(**sites))[0]
+    assert every.startswith("On all 3 fine classes") and figures(every)[:2] == [0.5, 0]
+
+
 def test_verdict_opens_with_all_classes_and_restricts_the_student_on_own_ones():
     sites = summarize(north=site(0), south=site(2))
     every, new, own = verdict = site_headline(sites)
