@@ -126,6 +126,8 @@ def fit_and_score(data: Federation, seed: int, **arguments: Any) -> Record:
     with TemporaryDirectory() as folder, warnings.catch_warnings(action="ignore"):
         overrides = {"run.baselines": False, "run.output_dir": folder, "data.test_size": 0}
         overrides |= {"seeds": [seed], "run.seeded_noise": True}
+        if "epsilon" in arguments:  # The name of a rare class must be declared public.
+            overrides["labels.keep"] = sorted(map(str, set(data.test["label"])))
         if data.positions:
             overrides |= {"labels.geometry": "ordinal", "labels.values": list(data.positions)}
         run = fedkd.fit(data.sites, "label", overrides=overrides, progress=False, **arguments)
