@@ -102,7 +102,8 @@ def _find_rests(claims: Claims, is_lacking: BoolArray) -> tuple[BoolArray, BoolA
     """Mark the classes that their teachers answer for the classes they lack: surely, or maybe."""
     has_class = claims.has_class
     # A single class that a teacher lacks has to go somewhere, so that shows nothing.
-    can_vote = (is_lacking.sum(axis=1) > 1) & (has_class.sum(axis=1) > 1)
+    lacks_several = is_lacking.sum(axis=1) > 1
+    can_vote = lacks_several & (has_class.sum(axis=1) > 1)
     claimed, answered, log_chance = np.zeros((3, has_class.shape[1]))
     agreed = np.ones_like(claims.shares)
     for index in np.flatnonzero(can_vote).tolist():
@@ -120,6 +121,6 @@ def _find_rests(claims: Claims, is_lacking: BoolArray) -> tuple[BoolArray, BoolA
     voters = has_class[can_vote].sum(axis=0)
     is_rest = (voters > 1) & (claimed >= MIN_REST_CLAIM * voters)
     is_rest &= agreed.mean(axis=0) * voters < MAX_AGREEMENT * answered
-    is_everywhere = (has_class | (is_lacking.sum(axis=1) < 2)[:, None]).all(axis=0)
+    is_everywhere = has_class[lacks_several].all(axis=0)
     is_sure = is_everywhere | (log_chance < np.log(MAX_CHANCE))
     return np.asarray(is_rest & is_sure), np.asarray(is_rest & ~is_sure)

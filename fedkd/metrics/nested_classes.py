@@ -42,7 +42,14 @@ def sum_nested(probs: AnyArray, labels: AnyArray, nesting: AnyArray | None) -> A
 def sum_by_site(
     probs: AnyArray, labels: AnyArray, owners: AnyArray, nesting: AnyArray | None
 ) -> AnyArray:
-    """Apply :func:`sum_nested` to the samples of each site, whose index is in ``owners``."""
+    """Apply :func:`sum_nested` to the samples of each site.
+
+    Args:
+        probs: A model's probabilities, shape (num_samples, num_classes).
+        labels: The samples' labels, shape (num_samples,).
+        owners: The index of each sample's site, shape (num_samples,).
+        nesting: The sites' nesting, shape (num_sites, num_classes), if any.
+    """
     if nesting is None:
         return probs
     probs = probs.copy()

@@ -87,12 +87,13 @@ def _describe_all_classes(every: SiteSummary) -> Notice:
     losses = _name_losers(every, STUDENT, "and" if gain.mean < 0 else "but")
     if len(every.names(STUDENT, "gains")) == len(every.rows) > 1:
         losses = ", and every site gains"
-    own, student = (format_score(mean, model, "accuracy") for model in (OWN, STUDENT))
-    change = "lowers" if gain.mean < 0 else "raises"
-    change, amount = ("leaves", f"at {own}") if own == student else (change, _from_to(every))
+    change, amount = "lowers" if gain.mean < 0 else "raises", _from_to(every)
+    own, student = _format_accuracies(every)
+    if own == student:
+        change, amount, caveat = "leaves", f"at {own}", ""
     text = (
         f"On {classes}, joining {change} {_subject(every)}’s accuracy "
-        f"{amount}{_scope(every, ' on average')}{caveat * (own != student)}{losses}."
+        f"{amount}{_scope(every, ' on average')}{caveat}{losses}."
     )
     losing = every.names(STUDENT, "loses")
     return Notice(text, code="site_gain", gain=gain.mean, losing=losing, verdict=verdict)
@@ -177,8 +178,12 @@ def _name_losers(sites: SiteSummary, model: str, conjunction: str) -> str:
     return f", {conjunction} {join_words(losing)} clearly {verb} better alone"
 
 
+def _format_accuracies(sites: SiteSummary) -> list[str]:
+    return [format_score(sites.mean, model, "accuracy") for model in (OWN, STUDENT)]
+
+
 def _from_to(sites: SiteSummary) -> str:
-    own, student = (format_score(sites.mean, model, "accuracy") for model in (OWN, STUDENT))
+    own, student = _format_accuracies(sites)
     return f"from {own} to {student}"
 
 
